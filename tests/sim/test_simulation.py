@@ -16,6 +16,7 @@ from octopii.raft import RawNode
 from octopii.sim import PROFILES, RunReport, Simulation, SimulationFailed, Workload, shrink
 from octopii.sim.nemesis.faults import KINDS
 from octopii.sim.nemesis.plan import create_plan
+from octopii.sim.nemesis.profiles import SICK_KINDS
 from octopii.state_machine import StateMachine
 from tests.sampling import representatives, sample
 from tests.sim.specimens import (
@@ -69,7 +70,7 @@ def test_a_seed_decides_everything() -> None:
 def test_every_kind_of_fault_is_injected_by_some_profile() -> None:
     """Every kind of fault is in some profile, and no profile names an unknown kind."""
     named = {kind for profile in PROFILES.values() for kind in profile.rates}
-    assert named == set(KINDS)
+    assert named | set(SICK_KINDS) == set(KINDS)
 
 
 def test_a_plan_can_be_reduced() -> None:

@@ -27,19 +27,29 @@ from octopii.sim.checks.history import Operation
 from octopii.sim.checks.invariants import Checker, Violation
 from octopii.sim.checks.linearizability import Outcome, check_history
 from octopii.sim.failure_report import FailureReport, SimulationNames, build_failure_report, qualified_name
+from octopii.sim.healthy_majority import GRACE_SECONDS, HealthyMajorityCheck
 from octopii.sim.nemesis.cluster import Cluster
 from octopii.sim.nemesis.faults import KINDS
 from octopii.sim.nemesis.network_faults import SKIPPED
 from octopii.sim.nemesis.plan import Fault, Plan, create_plan
 from octopii.sim.nemesis.profiles import CLOCKS, MAINTENANCE, WALL_CLOCKS
 from octopii.sim.nemesis.scaling import ListedCluster
+from octopii.sim.nemesis.slow_conditions import FAST_LINK
 from octopii.sim.performance import PerformanceCheck
 from octopii.sim.traffic.jobs import JobPrograms
 from octopii.sim.traffic.programs import Programs
 from octopii.sim.traffic.watchers import Watchers
 from octopii.sim.traffic.workload import BURST_SECONDS, TIMEOUTS, Workload, WorkloadClient
 from octopii.sim.traffic.workloads import KvWorkload, NextKvStateMachine, default_workload
-from octopii.sim.world.client import LIMITS, STICKY_LIMITS, ClientCall, SimulatedClient, patient_limits
+from octopii.sim.world.client import (
+    DEFAULT_LIMITS,
+    LIMITS,
+    STICKY_LIMITS,
+    ClientCall,
+    SimulatedClient,
+    patient_limits,
+    sticky,
+)
 from octopii.sim.world.node import StateMachineFactory, World
 from octopii.state_machine import as_bytes
 from octopii.store.built_in import BuiltInState
@@ -210,6 +220,8 @@ class SimulationRun:
         self.plan = plan
         self.workload = workload
         self.directories: Final = TemporaryDirectories()
+        # With other classes or calls, an error or a slow call may be their own, so only safety is checked.
+        self._is_service_judged = factories[0] is KvStateMachine and type(workload) is KvWorkload
         upgrades_release = NextKvStateMachine in factories  # the classes of users always get the present rules
         factories = tuple(map(self.directories.provide, factories))
         self.checker: Checker = Checker(factories)
@@ -238,6 +250,9 @@ class SimulationRun:
             timeout = plan.slow.call_timeout(plan.clients)
             self._limits = patient_limits(timeout)
             self._timeouts = (timeout,)
+        elif plan.profile.has_sick_minority:
+            self._limits = DEFAULT_LIMITS
+            self._timeouts = (GRACE_SECONDS,)
 
     def _on_store_applied(self, built_in: BuiltInState) -> None:
         self.programs.on_applied(built_in.store)
@@ -245,9 +260,24 @@ class SimulationRun:
         self.jobs.on_applied(built_in)
 
     def _new_program_client(self, name: str) -> SimulatedClient:
-        client = SimulatedClient(self.world, name, limits=self._limits)
+        stays = self.plan.profile.has_sick_minority and self.world.rng.random() < 0.5  # also with a sick follower
+        client = SimulatedClient(self.world, name, limits=sticky(self._limits) if stays else self._limits)
         self.cluster.clients.append(client)
         return client
+
+    def _add_client(self, client: SimulatedClient) -> WorkloadClient:
+        client_rng = random.Random(self.world.rng.random())
+        workload_client = WorkloadClient(
+            self.world,
+            len(self.workload_clients),
+            client,
+            workload=self.workload,
+            pause=1.0,
+            rng=client_rng,
+            timeouts=self._timeouts,
+        )
+        self.workload_clients.append(workload_client)
+        return workload_client
 
     def _on_new_cluster(self, first_state: RestoreWork | None) -> None:
         """Handle the start of a new cluster. If it starts without data, first check the history of the old one."""
@@ -274,10 +304,8 @@ class SimulationRun:
         """Start the cluster, run all rounds, and check the history."""
         plan, world, cluster = self.plan, self.world, self.cluster
         rng = random.Random(f"users {plan.seed}")
-        sticky = msgspec.structs.replace(self._limits.connection, follow_leader=False)
-        sticky_limits = msgspec.structs.replace(self._limits, connection=sticky)
         clients = [
-            SimulatedClient(world, f"client-{number}", limits=sticky_limits if number % 2 else self._limits)
+            SimulatedClient(world, f"client-{number}", limits=sticky(self._limits) if number % 2 else self._limits)
             for number in range(plan.clients)
         ]
         if plan.profile.local_clients:
@@ -299,6 +327,8 @@ class SimulationRun:
             self._set_network_conditions(faulty=True)
             performance = self._begin_performance_check(number)
             first_term = self._wait_for_members() if plan.profile.keeps_leader else 0
+            if plan.profile.has_sick_minority:
+                self._wait_for_members()
             for workload_client in self.workload_clients:
                 workload_client.begin()
             if self._has_locks:
@@ -306,6 +336,8 @@ class SimulationRun:
             if self._has_jobs:
                 self.jobs.begin()
             self.watchers.begin()
+            is_judged = plan.profile.has_sick_minority and self._is_service_judged
+            majority = HealthyMajorityCheck(cluster, seconds, self._add_client) if is_judged else None
             self._run_faults(number, seconds)
             for workload_client in self.workload_clients:
                 workload_client.end()
@@ -314,6 +346,8 @@ class SimulationRun:
             self.jobs.end()
             if performance is not None:
                 performance.finish(self._calls, has_faults=bool(self.injected.keys() - MAINTENANCE.keys()))
+            if majority is not None:
+                self._finish_sick_phase(majority)
             if first_term and cluster.term != first_term:
                 detail = f"term {first_term} ended, but no fault of this profile is a reason for an election"
                 raise Violation("no needless election", detail)
@@ -376,6 +410,8 @@ class SimulationRun:
         conditions.reorder, conditions.breaks = (plan.reorder, plan.breaks) if faulty else (0.0, 0.0)
         conditions.delay = (0.0002, plan.delay if faulty else 0.002)
         conditions.link = plan.slow.link if plan.slow is not None else None
+        if plan.profile.has_sick_minority:
+            conditions.link = FAST_LINK
         if plan.profile.has_bursts:
             conditions.sync_time = conditions.job_time = (0.00005, 0.0005)
 
@@ -411,6 +447,18 @@ class SimulationRun:
         ends[fault.number] = finish
         world.at(fault.lasts, over)
 
+    def _finish_sick_phase(self, majority: HealthyMajorityCheck) -> None:
+        """Check that all work ends although the minority is still sick."""
+        majority.finish(self.workload_clients)
+        self._wait_until(self._are_watchers_current, "watches", "every watch to move", within=GRACE_SECONDS)
+        self._wait_for_work()
+        self._wait_until(majority.is_rollout_settled, "rollouts go on", "the rollout to finish, or to say why not")
+
+    def _wait_for_work(self) -> None:
+        self._wait_until(lambda: all(each.is_idle for each in self.workload_clients), "liveness", "all calls to end")
+        self._wait_until(lambda: self.programs.are_idle, "locks", "every program to get its turn")
+        self._wait_until(lambda: self.jobs.are_finished, "jobs", "every job to finish")
+
     # --- quiet phase --------------------------------------------------------------------------------------------
 
     def _run_quiet_phase(self) -> None:
@@ -421,13 +469,7 @@ class SimulationRun:
         cluster.end_faults()
         self._wait_until(lambda: not cluster.is_deploying, "liveness", "the deploy to end")
         self._write_within(AVAILABILITY_TIMEOUT if self.plan.slow is None else SLOW_AVAILABILITY_TIMEOUT)
-        self._wait_until(
-            lambda: all(workload_client.is_idle for workload_client in self.workload_clients),
-            "liveness",
-            "all calls to end",
-        )
-        self._wait_until(lambda: self.programs.are_idle, "locks", "every program to get its turn")
-        self._wait_until(lambda: self.jobs.are_finished, "jobs", "every job to finish")
+        self._wait_for_work()
         self.jobs.close()
         self._wait_until(lambda: cluster.running_tasks == 0, "liveness", "lost nodes to be replaced")
         self._wait_until(lambda: cluster.is_settled, "liveness", "the listed nodes to become the members")
@@ -449,18 +491,9 @@ class SimulationRun:
 
     def _write_within(self, bound: float) -> None:
         """Check that the cluster accepts a write within `bound` seconds."""
-        client = SimulatedClient(self.world, f"quiet-{self.world.steps}", limits=self._limits)
-        client_rng = random.Random(self.world.rng.random())
-        workload_client = WorkloadClient(
-            self.world,
-            len(self.workload_clients),
-            client,
-            workload=self.workload,
-            pause=1.0,
-            rng=client_rng,
-            timeouts=self._timeouts,
+        workload_client = self._add_client(
+            SimulatedClient(self.world, f"quiet-{self.world.steps}", limits=self._limits)
         )
-        self.workload_clients.append(workload_client)
         deadline = self.world.now + bound
         while True:
             call = workload_client.propose(timeout=WRITE_TIMEOUT)
@@ -477,7 +510,8 @@ class SimulationRun:
         world, end = self.world, self.world.now + within
         while not condition():
             if world.now >= end:
-                raise Violation(rule, f"after {within:g} s without faults, still waiting for {what}")
+                state = "with a healthy majority" if self.cluster.sick else "without faults"
+                raise Violation(rule, f"after {within:g} s {state}, still waiting for {what}")
             world.run(0.05)
             for node in list(self.cluster.nodes.values()):
                 if node.up:

@@ -92,6 +92,7 @@ class Cluster:
         self.request_count: int = 0
         self.restarts_at_once: bool = False
         self.has_faults: bool = False  # outside the quiet phases
+        self.sick: dict[SimulatedNode, Callable[[], bool]] = {}  # with a test of whether the sickness shows
         self.rolling: bool = False
         self.release: Release = Release("0")  # that new nodes get
         self.previous_release: Release = self.release
@@ -251,6 +252,7 @@ class Cluster:
     def end_faults(self) -> None:
         """End all faults: correct the clocks, repair and empty the disks, and start nodes that are down at once."""
         self.restarts_at_once, self.has_faults = True, False
+        self.sick.clear()
         for node in list(self.nodes.values()):
             faults = node.vfs.faults
             faults.capacity = faults.before = faults.before_read = None
@@ -264,6 +266,7 @@ class Cluster:
             if node.up and node.paused_sync:
                 node.stall_disk(False)
             node.paused_sync = False
+            node.release_stuck_work()
             if not node.up:
                 self.restart(node, node.incarnation)
 

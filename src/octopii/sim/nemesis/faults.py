@@ -28,6 +28,7 @@ from octopii.sim.nemesis.plan import KIB, Fault
 from octopii.sim.nemesis.rebuilding import complete_nodes, create_backup, lose_other_disks, rebuild
 from octopii.sim.nemesis.rollouts import replace_all, rollback, rollout
 from octopii.sim.nemesis.scaling import SCALING_KINDS
+from octopii.sim.nemesis.sickness import SICKNESSES, sicken
 from octopii.sim.world.disk import arm_fault, flip_random_bit, flip_snapshot_bit, used_bytes
 from octopii.sim.world.node import SimulatedNode
 from octopii.wire import requests
@@ -679,5 +680,6 @@ KINDS: dict[str, Callable[[Cluster, Fault], EndFault]] = {
     "fault in a switch": fault_in_switch,
     "all replaced": replace_all,
     **SCALING_KINDS,
+    **dict.fromkeys(SICKNESSES, sicken),
 }
 """The functions by the names that profiles use."""

@@ -10,13 +10,20 @@ import random
 import msgspec
 
 from octopii.errors import ConfigError
-from octopii.sim.nemesis.profiles import GROUPS, PROFILES, Profile
+from octopii.sim.nemesis.profiles import GROUPS, PROFILES, SICK_KINDS, Profile
 from octopii.sim.nemesis.slow_conditions import SlowConditions, draw_conditions
 
 KIB = 1024
 
 ROUND_SECONDS = (6.0, 14.0)
 """Duration (minimum, maximum) of a round of faults in simulated seconds: enough for a few elections and restarts."""
+
+SICK_ROUND_SECONDS = 22.0
+ONSET_SECONDS = (3.0, 6.0)
+"""When nodes fall sick. Calls are measured before that, and again from ten seconds after it to the end of the round."""
+
+SICK_ROLLOUT_SECONDS = (4.0, 15.0)
+"""When a rollout begins: before a sickness, before it is noticed, or after that."""
 
 MAX_MEMBERS = 7
 
@@ -113,6 +120,11 @@ def create_plan(
         faults=_faults(rng, profile, rounds),
         slow=draw_conditions(random.Random(f"slow {seed} {name}"), profile),
     )
+    if profile.has_sick_minority:
+        pause = 4 * plan.pause  # the round is long, and its checks make calls too
+        plan = msgspec.structs.replace(
+            plan, pause=pause, rounds=(SICK_ROUND_SECONDS,), faults=_lasting_faults(rng, plan)
+        )
     if members is not None:
         if not 1 <= members <= MAX_MEMBERS:
             raise ConfigError(f"members must be from 1 to {MAX_MEMBERS}, not {members}")
@@ -146,6 +158,18 @@ def _settings(rng: random.Random) -> dict[str, object]:
         "entry_cache_bytes": rng.choice((0, 200, 16 * KIB)),
         "max_append_bytes": rng.choice((1, 200, 8 * KIB)),
     }
+
+
+def _lasting_faults(rng: random.Random, plan: Plan) -> tuple[Fault, ...]:
+    kinds = rng.choices(SICK_KINDS, k=rng.randint(1, plan.members // 2))
+    drawn = [(rng.uniform(*ONSET_SECONDS), kind) for kind in kinds]
+    drawn += [(rng.uniform(*SICK_ROLLOUT_SECONDS), kind) for kind in plan.profile.rates]
+    return tuple(
+        Fault(
+            number=n, round=0, at=at, kind=kind, lasts=SICK_ROUND_SECONDS - at, pick=rng.random(), amount=rng.random()
+        )
+        for n, (at, kind) in enumerate(sorted(drawn))
+    )
 
 
 def _faults(rng: random.Random, profile: Profile, rounds: tuple[float, ...]) -> tuple[Fault, ...]:

@@ -52,6 +52,12 @@ SLOW_SETTINGS: dict[str, object] = {
 }
 """Settings for slow links and disks: the defaults, instead of the short times and small sizes of simulated clusters."""
 
+SICK_SETTINGS = SLOW_SETTINGS | {"call_timeout": 10.0, "log_keep_entries": 1000, "snapshot_every_entries": 100}
+SICK_KINDS = (
+    "lasting slow disk", "hung disk", "starvation", "lasting slow apply", "stuck apply", "stuck snapshot",
+    "loss by size", "lasting slow links",
+)  # fmt: skip
+
 
 class Profile(msgspec.Struct, frozen=True, kw_only=True):
     """The faults and conditions of one profile."""
@@ -88,6 +94,8 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
     """Whether all nodes are started with one member list, and get their ids from the cluster."""
     has_bursts: bool = False
     """Whether disks are fast, and each fault comes at the end of a burst of commands."""
+    has_sick_minority: bool = False
+    """Whether a minority gets faults of `SICK_KINDS` in a single round. Each kind in `rates` then happens once."""
     restart_delay: tuple[float, float] = (0.05, 2.5)
     """Seconds (minimum, maximum) until a stopped node is restarted."""
     corrupts_tail: bool = False
@@ -270,6 +278,20 @@ PROFILES: dict[str, Profile] = {
         sync_time=(0.001, 5.0),
         # With a shorter log, a slow follower gets only snapshots, and cannot answer its own clients in time.
         settings=SLOW_SETTINGS | {"log_keep_entries": 1000},
+    ),
+    "sick minority": Profile(
+        summary="a minority stays slow or stuck, and the others have to serve as if it were dead",
+        sizes=(3, 3, 5),
+        has_sick_minority=True,
+        settings=SICK_SETTINGS,
+    ),
+    "sick rollouts": Profile(
+        summary="a rolling deploy while a minority stays slow or stuck",
+        rates={"rollout": 2.0},
+        sizes=(3, 3, 5),
+        has_sick_minority=True,
+        restart_delay=(0.02, 0.8),
+        settings=SICK_SETTINGS | {"rolling_deploys": True},
     ),
     "chaos": Profile(
         summary="all kinds of faults together",

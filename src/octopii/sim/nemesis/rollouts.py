@@ -79,6 +79,8 @@ def _aim_at(cluster: Cluster, fault: Fault, release: Release, *, delay: float = 
 
 def _operate(cluster: Cluster, rng: random.Random, delay: float) -> OperatorTask:
     yield delay
+    if cluster.plan.profile.has_sick_minority:
+        yield from _follow_readiness(cluster, rng)
     while not is_deployed(cluster):
         yield POLL_SECONDS
         outdated = [node for node in cluster.nodes.values() if _is_outdated(node, cluster.release)]
@@ -90,12 +92,26 @@ def _operate(cluster: Cluster, rng: random.Random, delay: float) -> OperatorTask
     cluster.is_deploying = False
 
 
+def _follow_readiness(cluster: Cluster, rng: random.Random) -> OperatorTask:
+    """Until the faults end, act as a script does: restart each node in any order, and wait until it is ready."""
+    for node in rng.sample(list(cluster.nodes.values()), len(cluster.nodes)):
+        node.release = cluster.release
+        while _is_outdated(node, cluster.release) or not is_ready(node):
+            if not cluster.has_faults:
+                return
+            if _is_outdated(node, cluster.release):
+                _stop(node)
+            yield POLL_SECONDS
+    while cluster.has_faults and not is_deployed(cluster):
+        yield POLL_SECONDS
+
+
 def is_deployed(cluster: Cluster) -> bool:
     """Whether the chosen program is active, and all members answer with it."""
     release, members = cluster.release, cluster.member_nodes()
     if _programs(cluster)[-1] != release.code or any(_is_outdated(node, release) for node in cluster.nodes.values()):
         return False
-    return bool(members) and all(_is_ready(node) and _takes_commands(node) for node in members)
+    return bool(members) and all(is_ready(node) and _takes_commands(node) for node in members)
 
 
 def _is_outdated(node: SimulatedNode, release: Release) -> bool:
@@ -106,7 +122,8 @@ def _takes_commands(node: SimulatedNode) -> bool:
     return node.replica.availability.refusal is None and not node.replica.calls.proposals.held_for
 
 
-def _is_ready(node: SimulatedNode) -> bool:
+def is_ready(node: SimulatedNode) -> bool:
+    """Whether a node says that it is ready."""
     return node.up and not node.replica.status.readiness.missing()
 
 
@@ -136,5 +153,5 @@ def _restart(cluster: Cluster, node: SimulatedNode, release: Release, *, kills: 
     if node.up and (kills or node.paused):
         node.kill()
     _stop(node)
-    while cluster.world.now < deadline and not (node.incarnation != incarnation and _is_ready(node)):
+    while cluster.world.now < deadline and not (node.incarnation != incarnation and is_ready(node)):
         yield POLL_SECONDS

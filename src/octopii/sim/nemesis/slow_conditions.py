@@ -19,6 +19,9 @@ MBIT = 1_000_000 / 8
 
 UNLIMITED = 10_000 * MBIT
 
+FAST_LINK = LinkConditions(delay=(0.0002, 0.002), bandwidth=UNLIMITED)
+"""For runs that judge how long calls take: unlike no link, it has separate streams for data and control."""
+
 SlowDisks = Literal["one", "all", "changing"]
 
 

@@ -143,9 +143,11 @@ class WorkloadClient:
         self._track(call)
         return call
 
-    def query(self, query: bytes, consistency: Consistency, *, timeout: float) -> None:
+    def query(self, query: bytes, consistency: Consistency, *, timeout: float) -> ClientCall:
         """Make a query."""
-        self._track(self.client.query(consistency, command=query, timeout=timeout))
+        call = self.client.query(consistency, command=query, timeout=timeout)
+        self._track(call)
+        return call
 
     def _encode(self, method: str, given: object) -> bytes:
         """Return a value of the workload as bytes. Raises `TypeError` with the name of the workload."""

@@ -38,10 +38,16 @@ LIMITS = ClientLimits(
 )
 """Limits of simulated clients. They are short, like the timeouts of the simulated clusters."""
 
-STICKY_LIMITS = msgspec.structs.replace(
-    LIMITS, connection=msgspec.structs.replace(LIMITS.connection, follow_leader=False)
-)
-"""Limits of a client that stays with the first node it reaches, so followers forward its calls and serve its reads."""
+DEFAULT_LIMITS = ClientLimits(connection=ConnectionSettings(silence_timeout=math.inf))
+"""Limits of a real client whose node keeps sending signs of life."""
+
+
+def sticky(limits: ClientLimits) -> ClientLimits:
+    """Let a client stay with the first node it reaches, so followers forward its calls and serve its reads."""
+    return msgspec.structs.replace(limits, connection=msgspec.structs.replace(limits.connection, follow_leader=False))
+
+
+STICKY_LIMITS = sticky(LIMITS)
 
 
 def patient_limits(request_timeout: float) -> ClientLimits:
@@ -95,6 +101,8 @@ class SimulatedClient:
         self.world = world
         self.name = name
         self.calls: list[ClientCall] = []
+        self.knows_all_nodes: Final = not addresses
+        self.first_address: str = ""  # that it has dialled
         addresses = addresses or [node.address for node in world.nodes.values()]
         self._addresses: Final = frozenset(addresses)
         self.protocol: Final = ClientProtocol(addresses, rng=random.Random(world.rng.random()), limits=limits)
@@ -204,6 +212,7 @@ class SimulatedClient:
 
     def _connect(self, address: str) -> None:
         world = self.world
+        self.first_address = self.first_address or address
 
         def arrive() -> None:
             node = self._find_node(address_from_name(address))

@@ -28,6 +28,8 @@ from octopii.sim.world.links import Link, LinkConditions, TrafficMeter
 from octopii.sim.world.timeline import Timeline
 from octopii.wire.frames import FrameDecoder
 from octopii.wire.handshake import (
+    ConnectionKind,
+    Handshake,
     Hello,
     OtherProcessConnected,
     Refusal,
@@ -47,6 +49,12 @@ DETECTION_DELAY = (0.05, 0.5)
 
 CLOSE_DELAY = (0.001, 0.01)
 """Seconds (minimum, maximum) until the peers of a process notice that it has ended."""
+
+PACKET_BYTES = 1400
+"""A longer message fills a packet."""
+
+UNACKNOWLEDGED_SECONDS = 2.0
+"""Time after which a node with the default settings closes a connection whose data does not arrive."""
 
 
 class Endpoint(Protocol):
@@ -81,6 +89,7 @@ class Network:
         self._arriving: list[SimulatedConnection] = []  # still open at the target; the source may have ended
         self._dialling: set[tuple[int, int, int]] = set()  # (source, its incarnation, target)
         self._queued: dict[tuple[int, int], list[NodeMessage]] = {}  # snapshot chunks that wait for a connection
+        self.large_packets_lost: dict[int, int] = {}  # for each node whose path to the others drops them
         self.meters: list[TrafficMeter] = []  # of all connections so far, if links have a bandwidth
         self.injected: dict[str, int] = {
             "message lost": 0,
@@ -130,6 +139,14 @@ class Network:
         """Restore all links."""
         self._cut.clear()
         self._slow.clear()
+        self.large_packets_lost.clear()
+
+    def drop_if_large(self, source: int, target: int, data: bytes) -> bool:
+        """Return whether the path between two nodes drops this data for its size, and count that."""
+        nodes = self.large_packets_lost.keys() & {source, target} if len(data) > PACKET_BYTES else ()
+        for node in nodes:
+            self.large_packets_lost[node] += 1
+        return bool(nodes)
 
     def is_cut(self, source: int, target: int) -> bool:
         """Whether messages from one node to another are dropped."""
@@ -179,6 +196,10 @@ class Network:
             self._dialling.discard(attempt)
             if not node.up or node.incarnation != attempt[1] or self._is_severed(node.id, other.id):
                 return
+            if self.large_packets_lost:
+                data_hello = node.replica.cluster.peers.hello(ConnectionKind.DATA, target=target)
+                if self.drop_if_large(node.id, target, Handshake(data_hello, lambda _: None, dialer=True).start()):
+                    return
             was_refused = refusal is not None
             local = node.replica.cluster.peers.local_identity()
             refusal = refusal or check_hello(reply, local, expected=target, dialed=address)
@@ -300,6 +321,7 @@ class SimulatedConnection:
         self._closing = False
         self._last = 0.0  # arrival time of the latest message
         self._last_chunk = 0.0  # the same for snapshot chunks, which have their own connection
+        self._blocked: set[bool] = set()  # the streams that wait behind a lost packet, by `is_data`
         self._link = Link()
         self._meter: TrafficMeter | None = None
 
@@ -333,6 +355,11 @@ class SimulatedConnection:
                 network.injected["message repeated"] += 1
                 copies = 2
             data = b"".join(encode_peer_frames([output]))
+            if network.drop_if_large(source, target, data):
+                self._blocked.add(is_data(output))
+                timeline.at(UNACKNOWLEDGED_SECONDS, self.close)
+            if self._blocked and is_data(output) in self._blocked:
+                continue
             deliver = self._delivery(data, not isinstance(output, MemberStatus))
             for _ in range(copies):
                 delay = network.delay(source, target)
