@@ -147,7 +147,10 @@ class HealthyMajorityCheck:
             return not is_ready(node)
         deploy = node.replica.deploy
         missing = deploy.progress.missing(deploy.reports)
-        return missing is not None and missing.obstacle is Obstacle.LAST_ACTIVE_VOTER
+        sick = {each.id for each in self._cluster.sick if not is_ready(each)}  # one that keeps up is no reason
+        if missing is not None and missing.obstacle is Obstacle.LAST_ACTIVE_VOTER:
+            return bool(missing.absent_voters & sick)
+        return missing is not None and missing.obstacle is Obstacle.SICK_MEMBER and missing.sick_member in sick
 
 
 def _call(user: WorkloadClient, *, writes: bool) -> ClientCall:

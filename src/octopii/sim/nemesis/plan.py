@@ -22,8 +22,9 @@ SICK_ROUND_SECONDS = 22.0
 ONSET_SECONDS = (3.0, 6.0)
 """When nodes fall sick. Calls are measured before that, and again from ten seconds after it to the end of the round."""
 
-SICK_ROLLOUT_SECONDS = (4.0, 15.0)
-"""When a rollout begins: before a sickness, before it is noticed, or after that."""
+SICK_ROLLOUT_SECONDS = 10.0
+"""Maximum time from the last sickness to a rollout. A later sickness could hit the last voter with the active program,
+whose death would stop the service too."""
 
 MAX_MEMBERS = 7
 
@@ -163,7 +164,7 @@ def _settings(rng: random.Random) -> dict[str, object]:
 def _lasting_faults(rng: random.Random, plan: Plan) -> tuple[Fault, ...]:
     kinds = rng.choices(SICK_KINDS, k=rng.randint(1, plan.members // 2))
     drawn = [(rng.uniform(*ONSET_SECONDS), kind) for kind in kinds]
-    drawn += [(rng.uniform(*SICK_ROLLOUT_SECONDS), kind) for kind in plan.profile.rates]
+    drawn += [(max(drawn)[0] + rng.uniform(0, SICK_ROLLOUT_SECONDS), kind) for kind in plan.profile.rates]
     return tuple(
         Fault(
             number=n, round=0, at=at, kind=kind, lasts=SICK_ROUND_SECONDS - at, pick=rng.random(), amount=rng.random()
