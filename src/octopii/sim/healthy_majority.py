@@ -112,7 +112,7 @@ class HealthyMajorityCheck:
         """Wait for the open calls, and check the round."""
         self._world.run_until(lambda: all(user.is_idle for user in users), what="calls end")
         cluster = self._cluster
-        for call in (call for user in users if user.client.knows_all_nodes for call in user.client.calls):
+        for call in (call for user in users if user.client.uses_all_nodes for call in user.client.calls):
             if call.error is not None:
                 raise Violation("calls succeed", f"a call from {call.started_at:.2f} s failed: {call.error!r}")
         for kind, probes in self._probes.items():

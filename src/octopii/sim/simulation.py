@@ -238,8 +238,10 @@ class SimulationRun:
         self.verdict: str = "not checked"
         self._has_locks = "locks" in store_uses
         self.programs: Final = Programs(self.world, self._new_program_client, plan.seed)
+        # A watch that follows the leader would never meet a sick follower.
+        new_watcher = partial(self._new_program_client, stays=plan.profile.has_sick_minority and plan.seed % 2 == 1)
         self.watchers: Final = Watchers(
-            self.world, self._new_program_client, workload, plan.seed, uses_store="watches" in store_uses
+            self.world, new_watcher, workload, plan.seed, uses_store="watches" in store_uses
         )
         self._has_jobs = "jobs" in store_uses
         self.jobs: Final = JobPrograms(self.world, self._new_program_client, plan.seed)
@@ -259,8 +261,7 @@ class SimulationRun:
         self.watchers.on_applied(built_in.store)
         self.jobs.on_applied(built_in)
 
-    def _new_program_client(self, name: str) -> SimulatedClient:
-        stays = self.plan.profile.has_sick_minority and self.world.rng.random() < 0.5  # also with a sick follower
+    def _new_program_client(self, name: str, *, stays: bool = False) -> SimulatedClient:
         client = SimulatedClient(self.world, name, limits=sticky(self._limits) if stays else self._limits)
         self.cluster.clients.append(client)
         return client

@@ -101,7 +101,7 @@ class SimulatedClient:
         self.world = world
         self.name = name
         self.calls: list[ClientCall] = []
-        self.knows_all_nodes: Final = not addresses
+        self.uses_all_nodes: Final = not addresses and limits.connection.follow_leader
         self.first_address: str = ""  # that it has dialled
         addresses = addresses or [node.address for node in world.nodes.values()]
         self._addresses: Final = frozenset(addresses)
