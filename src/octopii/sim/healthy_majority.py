@@ -23,6 +23,7 @@ from octopii.sim.nemesis.cluster import Cluster
 from octopii.sim.nemesis.rollouts import is_ready
 from octopii.sim.traffic.workload import WorkloadClient
 from octopii.sim.world.client import DEFAULT_LIMITS, ClientCall, SimulatedClient, sticky
+from octopii.sim.world.network import PACKET_BYTES
 from octopii.sim.world.node import SimulatedNode
 from octopii.wire.requests import Consistency
 
@@ -86,6 +87,8 @@ class HealthyMajorityCheck:
             return
         is_timed = not self._healthy_until < world.now < self._judged_from - UNTIMED_PROBE_SECONDS
         world.at(PROBE_SECONDS if is_timed else UNTIMED_PROBE_SECONDS, self._probe)
+        if not is_timed:  # so that a loss by size begins to hurt at once
+            self._old_client.client.propose(b"SET large " + b"." * PACKET_BYTES)
         for kind in ("write", "read"):
             for age, user in (("old", self._old_client), ("new", self._new_client(kind))):
                 call = _call(user, writes=kind == "write")

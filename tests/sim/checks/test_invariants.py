@@ -19,7 +19,7 @@ def test_a_call_behind_the_effects_of_a_precopy_counts_as_executed():
     (opened,) = reference.applier.run(
         next_entry(entries.OpenSession(nonce=b"n" * 16, ttl_ns=10**12, max_sessions=1))
     ).opened
-    batch = entries.CommandBatch(opened.session, 1, 1, [b"SET a b"])
+    batch = entries.CommandBatch(session=opened.session, base_sequence=0, acked=0, commands=[b"SET a b"])
     reference.follow(next_entry(entries.Effects(after=0, last=1, size=1, piece=b"."), batch))
     reference.advance(2)
-    assert reference.executed() == {(opened.session, 1, b"SET a b")}
+    assert reference.executed() == {(opened.session, 0, b"SET a b")}
