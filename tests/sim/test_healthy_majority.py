@@ -27,9 +27,9 @@ def simulate(monkeypatch):
         monkeypatch.setattr(sickness, "LEADER_SHARE", float(role == "leader"))
         simulation = Simulation(profile=profile, members=3, **arguments)
         simulation.store_uses = uses
-        faults = [Fault(number=9, round=0, at=3.0, kind=kind, lasts=16.0, pick=0.0, amount=0.3)]
+        faults = [Fault(number=9, round=0, at=3.0, kind=kind, lasts=19.0, pick=0.0, amount=0.3)]
         faults += [fault for fault in simulation.plan.faults if fault.kind == "rollout"]
-        return simulation.replay(replace(simulation.plan, clients=1, pause=1.0, rounds=(19.0,), faults=faults)).run()
+        return simulation.replay(replace(simulation.plan, clients=1, pause=1.0, faults=faults)).run()
 
     return run
 

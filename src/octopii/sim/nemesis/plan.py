@@ -122,10 +122,10 @@ def create_plan(
         slow=draw_conditions(random.Random(f"slow {seed} {name}"), profile),
     )
     if profile.has_sick_minority:
+        # One hold of commands must not fill most of the time in which calls are measured.
+        length = SICK_ROUND_SECONDS + (SICK_ROLLOUT_SECONDS if "rollout" in profile.rates else 0.0)
         pause = 4 * plan.pause  # the round is long, and its checks make calls too
-        plan = msgspec.structs.replace(
-            plan, pause=pause, rounds=(SICK_ROUND_SECONDS,), faults=_lasting_faults(rng, plan)
-        )
+        plan = msgspec.structs.replace(plan, pause=pause, rounds=(length,), faults=_lasting_faults(rng, plan, length))
     if members is not None:
         if not 1 <= members <= MAX_MEMBERS:
             raise ConfigError(f"members must be from 1 to {MAX_MEMBERS}, not {members}")
@@ -161,14 +161,12 @@ def _settings(rng: random.Random) -> dict[str, object]:
     }
 
 
-def _lasting_faults(rng: random.Random, plan: Plan) -> tuple[Fault, ...]:
+def _lasting_faults(rng: random.Random, plan: Plan, seconds: float) -> tuple[Fault, ...]:
     kinds = rng.choices(SICK_KINDS, k=rng.randint(1, plan.members // 2))
     drawn = [(rng.uniform(*ONSET_SECONDS), kind) for kind in kinds]
     drawn += [(max(drawn)[0] + rng.uniform(0, SICK_ROLLOUT_SECONDS), kind) for kind in plan.profile.rates]
     return tuple(
-        Fault(
-            number=n, round=0, at=at, kind=kind, lasts=SICK_ROUND_SECONDS - at, pick=rng.random(), amount=rng.random()
-        )
+        Fault(number=n, round=0, at=at, kind=kind, lasts=seconds - at, pick=rng.random(), amount=rng.random())
         for n, (at, kind) in enumerate(sorted(drawn))
     )
 
