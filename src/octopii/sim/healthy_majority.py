@@ -6,7 +6,7 @@
                           `MAX_SLOWDOWN` times as long as before the fault. A dead node would make neither faster.
     no needless election  Each sick node, and each restart, is a reason for `ELECTIONS_PER_REASON`.
     ready nodes answer    A node that says that it is ready answers a client that knows no other.
-    rollouts go on        A rollout finishes, or the node that it waits for has a reason.
+    rollouts go on        A rollout finishes, or says that it waits for a sick node.
 
 `SimulationRun` also demands that locks, jobs and watches get on before the faults end.
 """
@@ -140,8 +140,14 @@ class HealthyMajorityCheck:
             raise Violation("calls in time", f"the median {kind} takes {after:.4f} s instead of {before:.4f} s")
 
     def is_rollout_settled(self) -> bool:
-        """Whether a rollout has finished, or has restarted a node that has a good reason not to be ready."""
+        """Whether a rollout has finished, or waits for a sick node and says so."""
         cluster = self._cluster
+        if (
+            any(node.stuck_work for node in cluster.sick)
+            and cluster.leader
+            and cluster.leader.replica.deploy.switch.problem
+        ):
+            return True  # a node whose snapshot hangs stays ready, so the leader has to speak up
         restarted = [node for node in cluster.running if node.replica.directory.program.code == cluster.release.code]
         return not cluster.is_deploying or any(map(self._has_reason_to_wait, restarted))
 
