@@ -4,10 +4,12 @@ import math
 
 import pytest
 
+from octopii.replica.deploy.relay import CallRelay
 from octopii.sim.world.client import STICKY_LIMITS
-from octopii.wire.peer_messages import Diagnosis, Fitness, Resource
-from octopii.wire.requests import TransferLeader
+from octopii.wire.peer_messages import Diagnosis, Fitness, RelayedReply, Resource
+from octopii.wire.requests import Consistency, Query, QueryReply, TransferLeader
 from tests.replica.deploy.rollouts import Shop, is_ready, order, restart, roll, started
+from tests.replica.parts import Parts
 
 
 def fix_diagnosis(node, fitness):
@@ -125,3 +127,18 @@ def test_a_slow_member_blocks_no_rollout():
     fix_diagnosis(cluster.nodes[1], Fitness.SLOW)
     assert roll(cluster, "b") == 0
     assert order(cluster, 1) == "b1"
+
+
+def test_a_tunnel_stays_with_a_sick_member_while_its_query_runs():
+    """The query would begin again at the next member."""
+    parts = Parts()
+    relay = CallRelay(parts.node, iter([7]))
+    relay.use({2, 3})
+    relay.pass_on("client", Query(request_id=1, consistency=Consistency.STALE, commands=[b""]), "")
+    relay.handle_reply(2, RelayedReply(7, QueryReply(1, [], more=True)))
+    relay.use({2, 3}, sick={2})
+    relay.tick()
+    assert relay.has_tunnel(7)
+    parts.clock.now += 2 * parts.node.config.election_timeout
+    relay.tick()
+    assert not relay.has_tunnel(7)
