@@ -1,7 +1,6 @@
 """The spare connections of a blocking client to its witnesses. `core/witnesses.py` says what they are for."""
 
 import random
-import socket
 import threading
 from collections.abc import Iterator
 from contextlib import suppress
@@ -12,11 +11,12 @@ from octopii.client.core.witnesses import WitnessCheck
 from octopii.client.driver import ClientDriver
 from octopii.errors import OctopiiError
 from octopii.net.blocking import NOTHING, BlockingConnection
+from octopii.net.lookups import RESOLVER
 from octopii.wire.frames import WireError
 from octopii.wire.requests import WitnessList
 
 DIAL_SECONDS = 1.0
-"""Timeout for each address of a witness. No caller waits for it."""
+"""Timeout for the lookup, and for each address, of a witness. No caller waits for it."""
 
 
 class Witnesses:
@@ -52,7 +52,12 @@ class Witnesses:
         for group in (listed, configured):
             for address in random.SystemRandom().sample(group, len(group)):
                 with suppress(OSError, ValueError):
-                    for *_, (host, port, *_) in socket.getaddrinfo(*parse_address(address), type=socket.SOCK_STREAM):
+                    lookup = RESOLVER.look_up(*parse_address(address))
+                    try:
+                        found = lookup.result(DIAL_SECONDS)
+                    finally:
+                        lookup.cancel()
+                    for *_, (host, port, *_) in found:
                         yield f"{host}:{port!s}"
 
     def _dial(self, address: str) -> None:

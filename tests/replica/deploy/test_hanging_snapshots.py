@@ -63,7 +63,6 @@ def test_a_snapshot_that_hangs_ends_the_hold_and_its_node_is_named(monkeypatch, 
     assert f"hangs on node {node_id}" in warnings(cluster, "deploy")[0]
     assert "its disk" in warnings(cluster, "snapshot" if node_id == 1 else "transfer")[0]
     restart(cluster, node_id, code, kills=True)
-    cluster.nodes[node_id].replica.deploy.is_idle = False
     cluster.world.run_until(lambda: active(cluster) == "b")
     assert order(cluster, 1) == "b1"
     assert not warnings(cluster, "deploy")
