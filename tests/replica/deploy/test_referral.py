@@ -212,3 +212,18 @@ def test_queries_of_the_store_stay_beside_a_watch_that_has_moved(cluster):
     cluster.world.run(1.0)
     assert replies
     assert all(each == SubscriptionsAlive() for each in replies)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_read", [False, True])
+def test_cut_off_node_sends_new_clients_on(cluster, is_read):
+    """Some of these clients dial it first. It knows no leader that it could name."""
+    apart = cluster.followers[0].id
+    for peer in cluster.nodes.keys() - {apart}:
+        cluster.world.network.cut_one_way(apart, peer)
+        cluster.world.network.cut_one_way(peer, apart)
+    cluster.world.run(6.0)
+    clients = [cluster.client(limits=MOVING) for _ in range(12)]
+    calls = [each.query(timeout=1.0) if is_read else each.propose(cluster.name(), timeout=1.0) for each in clients]
+    cluster.wait(*calls)
+    assert [call.error for call in calls if call.error] == []

@@ -53,7 +53,7 @@ class NotReady(msgspec.Struct, frozen=True):
                 return f"the cluster has not switched to its program {self.own} yet"
             case Obstacle.SICK_MEMBER:
                 return (
-                    f"the deploy needs node {self.sick_member}, which does not keep up with the others; if that lasts, "
+                    f"the deploy needs node {self.sick_member} to keep up with the others; if that lasts, "
                     "see its status, and repair or restart it"
                 )
             case Obstacle.LAST_ACTIVE_VOTER:

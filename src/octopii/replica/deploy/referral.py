@@ -1,4 +1,4 @@
-"""Sends the callers of a sick node to a leader that is not sick. Without such a leader, nothing changes.
+"""Sends the callers of a sick node to a leader that is not sick.
 
 **Clients are asked to move.** Their waiting calls get a failure that every client repeats, and the leader's address.
 A client that cannot move repeats them here, is served as usual, and is asked ever more seldom. So the node that answers
@@ -11,8 +11,12 @@ a command has still applied it, and nothing has to move back after a recovery. T
 
 **Watches and observed queries go through tunnels**, once the node has had to end them because it is behind.
 Waits for locks and jobs do not: whoever gets a lock here may expect this node to have the last holder's writes.
+
+**A node that is cut off from the others** has no leader to name. It refuses the first requests of each client at once,
+so that the client tries another node, and lets later ones wait for a leader.
 """
 
+from collections import Counter
 from functools import cache
 from typing import Final
 
@@ -22,30 +26,46 @@ from octopii.replica.core.actions import LOCAL, Origin, PeerOrigin
 from octopii.replica.core.availability import describe_slowness
 from octopii.replica.core.group import Core
 from octopii.replica.deploy.relay import CallRelay
+from octopii.replica.health.waits import WaitMeter
 from octopii.version import DEPLOYS_VERSION
 from octopii.wire.requests import Consistency, LeaderHint, OpenSessionRequest, Query, Request
 from octopii.wire.subscriptions import AcknowledgeEvents, Observe, Unsubscribe, Watch
 
+CUT_OFF_ELECTIONS = 3
+"""Election timeouts without a leader after which a node takes itself for cut off. An election takes less."""
+
+QUICK_REFUSALS = 3
+"""After this many refusals, the clients of all releases try another node."""
+
 
 class Referral:
-    """See the module's docstring. Call `tick` while the node is sick, or there is a `leader`."""
+    """See the module's docstring. Call `tick` while the node is sick or knows no leader, or this `is_on`."""
 
-    def __init__(self, core: Core, calls: CallGroup) -> None:
+    def __init__(self, core: Core, calls: CallGroup, meter: WaitMeter) -> None:
         self._node = core.node
         self._health = core.health
         self._calls = calls
+        self._meter = meter
         self._asked: dict[Origin, tuple[float, float]] = {}  # by open connection: when, and the time until the next try
         self._reason = ""
+        self._refusals = Counter[Origin]()  # by open connection, while the node is cut off
         self.relay: Final = CallRelay(core.node, core.request_numbers)
         self.leader: int = 0
-        """Where callers are sent; 0 if they stay."""
+        """Where the callers of a sick node are sent; 0 if they stay."""
+        self.is_on: bool = False
+        """Whether `take` has to see new requests."""
 
-    def tick(self, *, is_blocked: bool) -> None:
-        """Send waiting callers on. `is_blocked` says that the apply thread hangs in a command."""
+    def tick(self) -> None:
+        """Send waiting callers on."""
         node, leader = self._node, self._node.leadership.leader
         is_better = node.availability.is_sick and self._health.is_serving(leader) and not self._health.is_sick(leader)
         if not is_better or leader != self.leader:
             self.end()
+        waited = node.clock.now - node.leadership.since
+        is_cut_off = not leader and waited > CUT_OFF_ELECTIONS * node.config.election_timeout
+        self.is_on = is_better or (is_cut_off and node.leadership.term > 0)
+        for origin in [each for each in self._refusals if leader or node.connections.has_left(each)]:
+            del self._refusals[origin]
         if not is_better:
             return
 
@@ -58,7 +78,7 @@ class Referral:
         leaves = cache(self._ask)  # one decision for all calls of a client
         refusal = node.leadership.failure(node.leadership.no_leader(self._reason), 0)
         self._calls.proposals.turn_away(leaves, node.leadership.failure(ConnectionLost(self._reason), 0))
-        self._calls.queries.turn_away(leaves, refusal, includes_stale=is_blocked)
+        self._calls.queries.turn_away(leaves, refusal, includes_stale=self._meter.is_stuck_in_command)
         self._calls.subscriptions.turn_away(leaves, refusal)
         for origin, (asked_at, _) in list(self._asked.items()):
             if node.connections.has_left(origin):
@@ -84,8 +104,15 @@ class Referral:
 
         # A new client need not wait for a tick. No command is refused, because the next one could overtake it.
         is_read = isinstance(request, Query) and request.consistency is not Consistency.STALE
-        if (is_read or isinstance(request, OpenSessionRequest)) and self._ask(origin):
-            self._node.refuse(origin, request.request_id, self._node.leadership.no_leader(self._reason))
+        if origin == LOCAL or not (is_read or isinstance(request, OpenSessionRequest)):
+            return False
+        leadership = self._node.leadership
+        if self.leader and self._ask(origin):
+            self._node.refuse(origin, request.request_id, leadership.no_leader(self._reason))
+            return True
+        if not leadership.leader and self._refusals[origin] < QUICK_REFUSALS:
+            self._refusals[origin] += 1
+            self._node.refuse(origin, request.request_id, leadership.no_leader())
             return True
         return False
 

@@ -48,11 +48,6 @@ class Overtaken(msgspec.Struct, frozen=True):
     load_elections: int = 0
     """For how many election timeouts the load of a leader can explain that."""
 
-    @property
-    def may_be_load(self) -> bool:
-        """Whether it has waited behind other work, such as the queries that only a leader gets."""
-        return self.load_elections > 0
-
 
 class Symptoms(msgspec.Struct, frozen=True, kw_only=True):
     """All that `diagnose` looks at. Waits are in seconds."""

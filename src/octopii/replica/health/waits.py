@@ -191,6 +191,14 @@ class WaitMeter:
             seconds[Resource.STATE_MACHINE] = self._node.clock.running_since(began)
         return seconds
 
+    @property
+    def is_stuck_in_command(self) -> bool:
+        """Whether the apply thread has long been in an entry that other members have applied."""
+        if self._unapplied.their_seconds is None or not isinstance(self._core.pipeline.running, ApplyWork):
+            return False
+        limit = STUCK_LIMITS[Resource.STATE_MACHINE].elections * self._node.config.election_timeout
+        return self.unfinished()[Resource.STATE_MACHINE] > limit
+
     def overtaken(self) -> list[Overtaken]:
         """Return the unfinished work that others have finished."""
         node, unfinished = self._node, self.unfinished()
