@@ -227,3 +227,16 @@ def test_cut_off_node_sends_new_clients_on(cluster, is_read):
     calls = [each.query(timeout=1.0) if is_read else each.propose(cluster.name(), timeout=1.0) for each in clients]
     cluster.wait(*calls)
     assert [call.error for call in calls if call.error] == []
+
+
+@pytest.mark.slow
+def test_slow_call_of_a_client_that_cannot_move_gets_through(cluster):
+    """Each time that it is turned away, it loses its place in the queue."""
+    node = cluster.followers[0]
+    raise_alarm(node)
+    node.slow_sync = 2.0
+    client = cluster.client(at=node.id, limits=MOVING)
+    client._find_node = {node.address: node}.get
+    call = client.propose(cluster.name(), timeout=10.0)
+    put(cluster, 10)
+    assert call.result is not None

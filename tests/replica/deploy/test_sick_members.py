@@ -8,7 +8,8 @@ from octopii.replica.deploy.relay import CallRelay
 from octopii.sim.world.client import STICKY_LIMITS
 from octopii.wire.peer_messages import Diagnosis, Fitness, RelayedReply, Resource
 from octopii.wire.requests import Consistency, Query, QueryReply, TransferLeader
-from tests.replica.deploy.rollouts import Shop, is_ready, order, restart, roll, started
+from tests.replica.deploy.rollouts import Shop, active, is_ready, order, restart, roll, start, started
+from tests.replica.deploys import warnings
 from tests.replica.parts import Parts
 
 
@@ -142,3 +143,46 @@ def test_a_tunnel_stays_with_a_sick_member_while_its_query_runs():
     parts.clock.now += 2 * parts.node.config.election_timeout
     relay.tick()
     assert not relay.has_tunnel(7)
+
+
+def keep_ordering(cluster, seconds):
+    for _ in range(2 * seconds):
+        cluster.clients[0].propose(Shop.order.encode(1))
+        cluster.world.run(0.5)
+
+
+@pytest.mark.slow
+def test_accepted_replay_does_not_replace_the_state_of_a_stuck_member():
+    """The deploy names that member, and goes on once another voter has its program."""
+    cluster = started()
+    assert restart(cluster, 3, "b")
+    block(cluster, 2, "apply", True)
+    cluster.nodes[1].kill()
+    start(cluster, 3, "b", accept_replay=True)
+    cluster.world.run(10.0)
+    assert active(cluster) == "a"
+    assert "node 2 has the state" in warnings(cluster, "deploy")[0]
+    start(cluster, 1, "a")
+    assert order(cluster, 2) == "a2"
+
+
+@pytest.mark.slow
+def test_slow_disk_that_keeps_up_blocks_no_rollout():
+    """Its node is sick, but it has each entry a moment after the others."""
+    cluster = started(election_timeout=1.0)
+    cluster.nodes[2].slow_sync = 0.3
+    keep_ordering(cluster, 6)
+    start(cluster, 3, "b")
+    keep_ordering(cluster, 4)
+    assert cluster.nodes[2].replica.availability.is_sick
+    assert is_ready(cluster, 3)
+
+
+@pytest.mark.slow
+def test_command_that_is_slow_on_all_active_members_leaves_a_standby_ready():
+    """None of them is to blame."""
+    cluster = started()
+    assert restart(cluster, 3, "b")
+    cluster.nodes[1].slow_apply = cluster.nodes[2].slow_apply = 7.0
+    keep_ordering(cluster, 4)
+    assert is_ready(cluster, 3)

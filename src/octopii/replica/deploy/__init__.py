@@ -21,7 +21,7 @@ command of its predecessor: it inherits a snapshot. `apply/gate.py` enforces tha
 `decision.py` has the leader's rules as a pure function, and `switch.py` carries them out. `progress.py` tells operators
 and load balancers how far a deploy is, and `packages.py` which packages a standby lacks.
 
-No deploy counts on a sick member. Like a standby, such a member passes its callers on (`referral.py`).
+No deploy counts on a member that does not keep up. Like a standby, a sick member passes its callers on (`referral.py`).
 
 A standby counts as *unconfirmed* for the checks in `integrity/`. These go on among the active members.
 """

@@ -3,7 +3,7 @@
 Readiness holds a rollout back. A standby becomes ready when its program has loaded the state, no switch to it is due,
 and the next restart leaves an active voter. So the member that completes the majority is first ready after the switch,
 and the last member with the old program is not stopped before it. A node that has been ready stays so for as long as it
-can pass its callers on. A sick member counts for none of this.
+can pass its callers on. A member that does not keep up counts for none of this.
 """
 
 import enum
@@ -18,7 +18,7 @@ from octopii.replica.deploy.decision import majority_program
 from octopii.replica.deploy.standby import Standby
 from octopii.replica.deploy.switch import SwitchCoordinator
 from octopii.replica.snapshot.snapshot_transfer import SnapshotSender
-from octopii.wire.peer_messages import DeployStatus
+from octopii.wire.peer_messages import DeployStatus, Resource
 
 
 class Obstacle(enum.Enum):
@@ -99,8 +99,6 @@ class DeployProgress:
         voters = frozenset(node.raft.conf_state.voters)
         serving = {member for member, each in reports.items() if each.program == active and not each.is_standby}
         needed = 2 if len(voters) > 2 else 1  # a cluster of two has no voter to spare
-        # A standby that has just started has not watched the others for long enough to know which is stuck.
-        behind = {each for each in serving if each in self.sick or self._health.applied_index(each) < self._loaded_at}
         awaited: set[int] = set()
 
         if active in ("", own.program):
@@ -120,15 +118,25 @@ class DeployProgress:
             awaited = self.sick - serving
         elif len(serving & voters) < needed:
             obstacle = Obstacle.LAST_ACTIVE_VOTER
-        elif len((serving - behind) & voters) < needed:
+        elif len(set(filter(self._keeps_up, serving & voters))) < needed:
             obstacle = Obstacle.SICK_MEMBER
-            awaited = behind & voters
+            awaited = {each for each in serving & voters if not self._keeps_up(each)}
         else:
             return None
 
         absent = voters - node.connected - {node.config.node_id}
         program = ProgramName.parse(own.program)
         return NotReady(obstacle, program, self._standby.active_name, absent, min(awaited, default=0))
+
+    def _keeps_up(self, member: int) -> bool:
+        """Whether an active member could serve alone until the switch."""
+        health = self._health
+        # A standby that has just started has not watched the others for long enough to know which is stuck.
+        if health.applied_index(member) < self._loaded_at:
+            return False
+        # One sync covers any number of entries, so no backlog grows behind a slow disk.
+        has_only_slow_disk = health.diagnosis(member).resource is Resource.DISK and not health.lags(member)
+        return member not in self.sick or has_only_slow_disk
 
     def report(self, reports: Mapping[int, DeployStatus]) -> dict[str, object]:
         """The part "deploy" of the status."""

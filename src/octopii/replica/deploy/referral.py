@@ -117,12 +117,14 @@ class Referral:
         return False
 
     def _ask(self, origin: Origin) -> bool:
-        """Return whether to ask a client to move now. If so, the time until its next turn doubles."""
+        """Return whether to ask a client to move now. It is asked twice in a row, and then ever more seldom."""
         if origin == LOCAL or isinstance(origin, PeerOrigin):  # a standby moves its tunnels by itself
             return False
         now = self._node.clock.now
         asked_at, pause = self._asked.get(origin, (now, 0.0))
         if now < asked_at + pause:
             return False
-        self._asked[origin] = now, 2 * pause or self._node.config.tick_interval
+        # The first repeat may arrive while the client dials. One that stays after that must get its calls through.
+        config = self._node.config
+        self._asked[origin] = now, max(2 * pause, config.call_timeout) if pause else config.tick_interval
         return True

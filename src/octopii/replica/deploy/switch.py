@@ -64,6 +64,8 @@ class SwitchCoordinator:
         """The simulator lowers it, because its states are small."""
         self.phase: Phase | None = None
         """See `Facts`. Only a leader knows it."""
+        self.stuck_with_state: int = 0
+        """A voter that has the state, but is left out of the reports because it is sick; 0 if there is none."""
         self.problem: str = ""
         """Why the deploy cannot go on, and what to do; empty if it can."""
 
@@ -189,6 +191,13 @@ class SwitchCoordinator:
 
     def _carry_out(self, decision: Decision, reports: Mapping[int, DeployStatus]) -> None:
         active = self._standby.standing.active
+        is_unchecked = isinstance(decision, SwitchProgram) and decision.source and self._node.config.accept_replay
+        if self.stuck_with_state and (is_unchecked or isinstance(decision, NoState)):
+            self.problem = (
+                f"node {self.stuck_with_state} has the state of the active program {active.name}, but is stuck; "
+                "repair it, or start a voter with that program"
+            )
+            return
         if isinstance(decision, GiveUp):
             self._failed = self._standby_processes(reports)
             remedy = f"restart the standbys with program {active.name}, or with a corrected one"

@@ -4,7 +4,7 @@ A node measures how long its work waits for its disk, its state machine, a proce
 members tell each other. One rule compares these waits (`diagnosis.py`), and `monitor.py` keeps its verdict steady:
 
     slow   The node hands leadership over, and is chosen as a successor only after the healthy members.
-    sick   It is the last choice. It also warns, is not ready, passes its callers on, and no deploy counts on it.
+    sick   It is the last choice. It also warns, is not ready, and sends its callers on. Deploys avoid it.
 
 In both cases it keeps its log and its vote, and nothing that is applied depends on the verdict.
 """
