@@ -16,7 +16,7 @@ from octopii.wire.frames import WireError
 from octopii.wire.requests import WitnessList
 
 DIAL_SECONDS = 1.0
-"""Timeout for the lookup, and for each address, of a witness. No caller waits for it."""
+"""Timeout for each address of a witness. No caller waits for it."""
 
 
 class Witnesses:
@@ -54,7 +54,7 @@ class Witnesses:
                 with suppress(OSError, ValueError):
                     lookup = RESOLVER.look_up(*parse_address(address))
                     try:
-                        found = lookup.result(DIAL_SECONDS)
+                        found = lookup.result(settings.limits.connection.connect_timeout)
                     finally:
                         lookup.cancel()
                     for *_, (host, port, *_) in found:

@@ -143,7 +143,7 @@ class HealthyMajorityCheck:
         """Whether a rollout has finished, or waits for a sick node and says so."""
         cluster = self._cluster
         if (
-            any(node.stuck_work for node in cluster.sick)
+            any(node.is_snapshot_stuck for node in cluster.sick)
             and cluster.leader
             and cluster.leader.replica.deploy.switch.problem
         ):
@@ -156,7 +156,7 @@ class HealthyMajorityCheck:
             return not is_ready(node)
         deploy = node.replica.deploy
         missing = deploy.progress.missing(deploy.reports)
-        sick = {each.id for each in self._cluster.sick if not is_ready(each)}  # one that keeps up is no reason
+        sick = {each.id for each in self._cluster.sick if not is_ready(each)}  # one that is only slow is no reason
         if missing is not None and missing.obstacle is Obstacle.LAST_ACTIVE_VOTER:
             return bool(missing.absent_voters & sick)
         return missing is not None and missing.obstacle is Obstacle.SICK_MEMBER and missing.sick_member in sick

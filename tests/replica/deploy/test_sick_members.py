@@ -152,8 +152,9 @@ def keep_ordering(cluster, seconds):
 
 
 @pytest.mark.slow
-def test_accepted_replay_does_not_replace_the_state_of_a_stuck_member():
-    """The deploy names that member, and goes on once another voter has its program."""
+@pytest.mark.parametrize("program", ["a", "b"], ids=["another voter", "giving up"])
+def test_accepted_replay_does_not_replace_the_state_of_a_stuck_member(program):
+    """The deploy names that member, and both of its remedies work."""
     cluster = started()
     assert restart(cluster, 3, "b")
     block(cluster, 2, "apply", True)
@@ -162,27 +163,51 @@ def test_accepted_replay_does_not_replace_the_state_of_a_stuck_member():
     cluster.world.run(10.0)
     assert active(cluster) == "a"
     assert "node 2 has the state" in warnings(cluster, "deploy")[0]
-    start(cluster, 1, "a")
-    assert order(cluster, 2) == "a2"
+    if program == "b":
+        cluster.nodes[2].kill()
+    start(cluster, 1, program)
+    assert order(cluster, 2) == f"{program}2"
 
 
-@pytest.mark.slow
-def test_slow_disk_that_keeps_up_blocks_no_rollout():
-    """Its node is sick, but it has each entry a moment after the others."""
+def beside_a_slow_disk():
+    """Return a cluster in which node 2 is sick, and node 3 stands by."""
     cluster = started(election_timeout=1.0)
     cluster.nodes[2].slow_sync = 0.3
     keep_ordering(cluster, 6)
     start(cluster, 3, "b")
     keep_ordering(cluster, 4)
     assert cluster.nodes[2].replica.availability.is_sick
+    return cluster
+
+
+@pytest.mark.slow
+def test_slow_disk_that_keeps_up_blocks_no_rollout():
+    """The standby also stays ready while that node is the last active one."""
+    cluster = beside_a_slow_disk()
+    assert is_ready(cluster, 3)
+    cluster.nodes[1].stop()
+    keep_ordering(cluster, 2)
+    assert cluster.nodes[2].replica.availability.is_sick
     assert is_ready(cluster, 3)
 
 
 @pytest.mark.slow
+def test_sick_successor_does_not_hand_back_to_a_stopping_leader():
+    """One election is enough."""
+    cluster = beside_a_slow_disk()
+    term = cluster.leader.replica.raft.term
+    cluster.nodes[1].stop()
+    keep_ordering(cluster, 3)
+    assert cluster.nodes[2].replica.raft.term == term + 1
+
+
+@pytest.mark.slow
 def test_command_that_is_slow_on_all_active_members_leaves_a_standby_ready():
-    """None of them is to blame."""
+    """That holds until the calls behind it time out."""
     cluster = started()
     assert restart(cluster, 3, "b")
-    cluster.nodes[1].slow_apply = cluster.nodes[2].slow_apply = 7.0
+    cluster.nodes[1].slow_apply = cluster.nodes[2].slow_apply = 60.0
     keep_ordering(cluster, 4)
     assert is_ready(cluster, 3)
+    keep_ordering(cluster, 3)
+    assert not is_ready(cluster, 3)

@@ -105,7 +105,7 @@ class DeployProgress:
             obstacle = Obstacle.CATCHING_UP
         elif not serving:
             obstacle = Obstacle.NO_ACTIVE_MEMBER
-        elif serving <= self.sick:
+        elif serving <= self.sick and not any(map(self._keeps_up, serving)):
             obstacle = Obstacle.SICK_MEMBER
             awaited = serving
         elif self._was_ready or self._standby.has_served:

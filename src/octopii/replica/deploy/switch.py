@@ -194,8 +194,8 @@ class SwitchCoordinator:
         is_unchecked = isinstance(decision, SwitchProgram) and decision.source and self._node.config.accept_replay
         if self.stuck_with_state and (is_unchecked or isinstance(decision, NoState)):
             self.problem = (
-                f"node {self.stuck_with_state} has the state of the active program {active.name}, but is stuck; "
-                "repair it, or start a voter with that program"
+                f"node {self.stuck_with_state} has the state of the active program, but is stuck; repair it, or start "
+                f"a voter with program {active.name}; --accept-replay takes effect only once it is stopped"
             )
             return
         if isinstance(decision, GiveUp):
