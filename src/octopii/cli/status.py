@@ -183,7 +183,7 @@ def _sick_warnings(replying: list[Node]) -> list[str]:
     """Return a warning for each sick member that has not replied with its own."""
     replied = {node["id"] for node in replying}
     return [
-        f"warning: node {node_id} is sick: it waits for its {resource}; check its host, or restart it"
+        f"warning: node {node_id} is sick: it waits for its {resource}; check its host and its load"
         for node_id, resource in _find_sick(replying).items()
         if node_id not in replied
     ]

@@ -35,8 +35,11 @@ class StatusReader:
 
     async def read(self) -> dict[str, Any]:
         """Return the status. Raises `ShuttingDown` if the node does not run, `TimeoutError` if it does not reply."""
+        shared = asyncio.wrap_future(self._start())
+        shared.add_done_callback(asyncio.Future.exception)  # or asyncio logs a failure that comes after the timeout
         async with asyncio.timeout(TIMEOUT_SECONDS):
-            return await asyncio.shield(asyncio.wrap_future(self._start()))
+            await asyncio.wait([shared])  # unlike a plain await, this never cancels it for the other requests
+        return shared.result()
 
     def _start(self) -> "Future[dict[str, Any]]":
         with self._lock:
