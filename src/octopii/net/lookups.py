@@ -7,13 +7,13 @@ one lookup at a time, on a daemon thread of its own, and all callers in the proc
 import encodings.idna  # noqa: F401  (or the first lookup imports it, and a fork meanwhile inherits a held lock)
 import errno
 import socket
-import threading
 from concurrent.futures import Future
 from typing import Final
 
 from aiohappyeyeballs import AddrInfoType
 
 from octopii.base.fork import leave_at_fork
+from octopii.base.native import start_daemon, unpatched
 
 MAX_LOOKUPS = 1024
 """Names that are looked up at a time. Each takes a thread; all members of many clusters are fewer."""
@@ -30,7 +30,7 @@ class Resolver:
 
     def leave_to_parent(self) -> None:
         """Begin anew, because a forked process has none of the threads."""
-        self._lock = threading.Lock()
+        self._lock = unpatched("_thread", "allocate_lock")()
         self._waiting: dict[str, dict[Future[Addresses], int]] = {}  # by name, each caller with its port
 
     def look_up(self, host: str, port: int) -> Future[Addresses]:
@@ -45,7 +45,7 @@ class Resolver:
         future.add_done_callback(waiting.pop)
         if is_first:
             try:
-                threading.Thread(target=self._run, args=(host,), name="octopii-lookup", daemon=True).start()
+                start_daemon(lambda: self._run(host), "octopii-lookup")  # a greenlet would never run beside a loop
             except RuntimeError:  # the process may have no more threads, or is ending
                 self._run(host)
         return future
@@ -53,7 +53,7 @@ class Resolver:
     def _run(self, host: str) -> None:
         found: Addresses | Exception
         try:
-            found = list(socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM))
+            found = list(unpatched("socket", "getaddrinfo")(host, 0, type=socket.SOCK_STREAM))
         except Exception as error:  # noqa: BLE001  (the callers get it)
             found = error
         with self._lock:

@@ -20,6 +20,7 @@ from typing import Any, Final, TypeVar, cast
 
 from octopii.base.exit import call_at_exit
 from octopii.base.fork import call_after_fork
+from octopii.base.native import start_daemon, unpatched, uses_gevent
 from octopii.interpreter import current_stack, module_name
 
 # uvloop does not exist for Windows. It imports `ThreadPoolExecutor`, which Python refuses after the main thread's end.
@@ -80,16 +81,9 @@ def _poll(loop: asyncio.AbstractEventLoop, pause: _thread.LockType) -> None:
 
 def _held_native_lock() -> _thread.LockType:
     """Return an acquired lock that blocks a whole thread, even with gevent."""
-    allocate = import_module("gevent.monkey").get_original("_thread", "allocate_lock") if uses_gevent() else None
-    lock: _thread.LockType = (allocate or _thread.allocate_lock)()
+    lock: _thread.LockType = unpatched("_thread", "allocate_lock")()
     lock.acquire()
     return lock
-
-
-def uses_gevent() -> bool:
-    """Whether gevent has replaced threads by greenlets."""
-    monkey = sys.modules.get("gevent.monkey")
-    return monkey is not None and bool(monkey.is_module_patched("threading"))
 
 
 def start_native_thread(run: Callable[[Callable[[T], None]], None], name: str) -> T:
@@ -114,10 +108,7 @@ def start_native_thread(run: Callable[[Callable[[T], None]], None], name: str) -
             started.release()
 
     try:
-        if uses_gevent():
-            import_module("gevent.monkey").get_original("_thread", "start_new_thread")(main, ())
-        else:
-            threading.Thread(target=main, name=name, daemon=True).start()
+        start_daemon(main, name)
     except RuntimeError as error:
         if not threading.main_thread().is_alive() or (3, 12) <= sys.version_info < (3, 12, 3):
             raise RuntimeError(
