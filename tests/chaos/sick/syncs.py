@@ -111,7 +111,7 @@ def main(directory: Path, command: list[str]) -> None:
     os.setsid()  # after Ctrl-C, the program may still sync
     sync = Delay(directory, pid, SYNC)
     snapshot = Delay(directory, pid, SNAPSHOT)
-    while ended not in select.select([listener, ended], [], [])[0]:
+    while ended not in select.select([listener, ended], [], [])[0]:  # noqa: TID251  (this process has few files)
         with contextlib.suppress(FileNotFoundError):  # a signal has interrupted the call
             _handle_call(listener, calls, pid, sync, snapshot)
 

@@ -4,6 +4,7 @@ import msgspec
 import pytest
 
 from octopii.errors import LogFull
+from octopii.replica.core.actions import LOCAL
 from octopii.replica.disk import checkpoint
 from octopii.version import CLUSTER_VERSION
 from octopii.wire.entries import CompareDigests
@@ -21,9 +22,12 @@ def with_learner(members):
     return cluster, cluster.nodes[members + 1]
 
 
+def query(consistency):
+    return Query(request_id=1, consistency=consistency, commands=[Shop.listed.encode()])
+
+
 def answers(cluster, node, consistency):
-    query = Query(request_id=1, consistency=consistency, commands=[Shop.listed.encode()])
-    return isinstance(cluster.reply(node, query), QueryReply)
+    return isinstance(cluster.reply(node, query(consistency)), QueryReply)
 
 
 def refuse(*_):
@@ -42,7 +46,11 @@ def test_a_query_that_waits_behind_the_switch_gets_no_result():
     assert restart(cluster, 2, "b")
     assert order(cluster, 1) == "b1"
     assert learner.replica.availability.refusal is None
-    assert not answers(cluster, learner, Consistency.LINEARIZABLE)
+    replies = []
+    learner.reply_to[LOCAL] = replies.append  # a member that is so slow would send any other caller away
+    learner.take_request(LOCAL, query(Consistency.LINEARIZABLE))
+    cluster.world.run_until(lambda: replies)
+    assert not isinstance(replies[0], QueryReply)
 
 
 @pytest.mark.slow
