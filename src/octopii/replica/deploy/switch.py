@@ -195,7 +195,7 @@ class SwitchCoordinator:
         if self.stuck_with_state and (is_unchecked or isinstance(decision, NoState)):
             self.problem = (
                 f"node {self.stuck_with_state} has the state of the active program, but is stuck; repair it, or start "
-                f"a voter with program {active.name}; --accept-replay takes effect only once it is stopped"
+                f"a voter with program {active.name}; a replay can be accepted only once it is stopped"
             )
             return
         if isinstance(decision, GiveUp):
