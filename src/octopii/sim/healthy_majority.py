@@ -142,12 +142,10 @@ class HealthyMajorityCheck:
     def is_rollout_settled(self) -> bool:
         """Whether a rollout has finished, or waits for a sick node and says so."""
         cluster = self._cluster
-        if (
-            any(node.is_snapshot_stuck for node in cluster.sick)
-            and cluster.leader
-            and cluster.leader.replica.deploy.switch.problem
-        ):
-            return True  # a node whose snapshot hangs stays ready, so the leader has to speak up
+        if cluster.leader:  # these nodes stay ready, so the leader has to speak up
+            switch = cluster.leader.replica.deploy.switch
+            if switch.problem and any(node.is_snapshot_stuck or node.id in switch.behind for node in cluster.sick):
+                return True
         restarted = [node for node in cluster.running if node.replica.directory.program.code == cluster.release.code]
         return not cluster.is_deploying or any(map(self._has_reason_to_wait, restarted))
 

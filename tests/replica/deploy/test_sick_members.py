@@ -211,3 +211,35 @@ def test_command_that_is_slow_on_all_active_members_leaves_a_standby_ready():
     assert is_ready(cluster, 3)
     keep_ordering(cluster, 3)
     assert not is_ready(cluster, 3)
+
+
+def with_a_stuck_standby():
+    cluster = started()
+    assert restart(cluster, 3, "b")
+    cluster.nodes[3].slow_apply = 1e6
+    cluster.nodes[2].stop()
+    start(cluster, 2, "b")
+    calls = []
+    for _ in range(12):
+        calls.append(cluster.clients[0].propose(Shop.order.encode(1), timeout=7.0))
+        cluster.world.run(1.0)
+    return cluster, calls
+
+
+@pytest.mark.slow
+def test_a_standby_that_falls_behind_fails_no_call_and_is_named():
+    """It was ready before, so the leader has begun to hold commands for it."""
+    cluster, calls = with_a_stuck_standby()
+    assert all(call.result is not None for call in calls)
+    assert "waits for node 3 to catch up" in cluster.leader.replica.deploy.switch.problem
+
+
+@pytest.mark.slow
+def test_a_deploy_continues_after_a_restart_of_the_standby_that_was_behind():
+    """The manual names this remedy."""
+    cluster, _ = with_a_stuck_standby()
+    cluster.nodes[3].kill()
+    cluster.nodes[3].slow_apply = 0.0
+    start(cluster, 3, "b")
+    cluster.world.run(5.0)
+    assert order(cluster, 1) == "b1"

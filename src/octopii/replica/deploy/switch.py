@@ -1,5 +1,6 @@
 """Carries out the leader's decisions about the active program, one at a time."""
 
+import math
 from collections import deque
 from collections.abc import Callable, Mapping
 
@@ -14,6 +15,7 @@ from octopii.replica.deploy.naming import Naming
 from octopii.replica.deploy.packages import ActivePackages
 from octopii.replica.deploy.phases import MIN_AHEAD_BYTES, Phase, PrecopyFacts, find_phase
 from octopii.replica.deploy.standby import Standby
+from octopii.replica.health.diagnosis import time_scale
 from octopii.replica.snapshot.group import SnapshotGroup
 from octopii.replica.snapshot.progress import ProgressTimer
 from octopii.wire.entries import EntryItem, NameProgram, SetHold, SetPrecopy, SwitchProgram
@@ -30,6 +32,9 @@ CUT_SECONDS = 0.1
 
 RECENT_CUTS = 5
 """The hold begins when the standbys are fewer than this many cuts behind."""
+
+MAX_BACKLOG_SECONDS = 4.0
+"""Seconds that a standby may be behind the leader before it loads. A hold waits for that backlog."""
 
 PATIENCE_ELECTIONS = 4
 """Election timeouts for which a leader without the state waits for absent members, before it asks for an operator."""
@@ -58,12 +63,15 @@ class SwitchCoordinator:
         self._failed: set[tuple[int, bytes]] = set()  # the processes that have taken part in a failed switch
         self._has_vouched = False  # for a state that only this process has
         self._hangs_in_term = 0  # in which this node has led when its snapshot began to hang; 0 if none hangs
+        self._goals: dict[int, tuple[int, float]] = {}  # by standby: an index of this leader, and when it is due
         self._cut_at = 0.0
         self._cuts = deque([0], RECENT_CUTS)  # the applied index at each
         self.min_ahead_bytes: int = MIN_AHEAD_BYTES
         """The simulator lowers it, because its states are small."""
         self.phase: Phase | None = None
         """See `Facts`. Only a leader knows it."""
+        self.behind: set[int] = set()
+        """The standbys that cannot keep up with the log."""
         self.stuck_with_state: int = 0
         """A voter that has the state, but is left out of the reports because it is sick; 0 if there is none."""
         self.problem: str = ""
@@ -73,6 +81,7 @@ class SwitchCoordinator:
         """The next leader tries for itself."""
         self._failed, self.problem = set(), ""
         self.phase = None
+        self._goals.clear()
 
     def step(self, reports: Mapping[int, DeployStatus], *, is_new: bool) -> None:
         """As leader, decide and act. `reports` are those that `Facts` asks for."""
@@ -90,6 +99,7 @@ class SwitchCoordinator:
         if standby.standing.has_effects(node.raft.term) and now >= self._cut_at:
             self._cut()
         self._maybe_give_way(reports)
+        self._find_backlogs(reports)
         if now >= self._repeat_at:
             facts = self._facts(reports, is_new=is_new)
             before, self.phase = self.phase, self._find_phase(facts)
@@ -105,6 +115,27 @@ class SwitchCoordinator:
             self._hangs_in_term = self._node.raft.term
             fit = [peer for peer in reports if not (self._health.is_sick(peer) or self._health.lags(peer))]
             self._cluster.transfer.transfer("its snapshot hangs", among=fit)
+
+    def _find_backlogs(self, reports: Mapping[int, DeployStatus]) -> None:
+        """Give each standby an index to reach, and note those that are late."""
+        standing, now = self._standby.standing, self._node.clock.now
+        # From this entry on, a standby falls behind because it loads the state.
+        loads_at = standing.precopy.began_at if standing.precopy.program else standing.active.held_at or math.inf
+        next_goal = self._standby.index, now + MAX_BACKLOG_SECONDS * time_scale(self._node.config.election_timeout)
+        self._goals = {
+            peer: self._goals.get(peer, next_goal)
+            for peer, each in reports.items()
+            if each.is_standby and each.has_loaded and self._health.applied_index(peer) < loads_at
+            if not self._standby.is_on  # only an active leader holds commands
+        }
+        self.behind &= self._goals.keys()
+        for peer, (index, due) in self._goals.items():
+            if self._health.applied_index(peer) >= index:
+                self._goals[peer] = next_goal
+                self.behind.discard(peer)
+            # It may be freeing a large state. If it has only just arrived, the next goal may take as long.
+            if now > due + reports[peer].load_ms / 1e3:
+                self.behind.add(peer)
 
     def _cut(self) -> None:
         node = self._node
@@ -167,7 +198,8 @@ class SwitchCoordinator:
         is_only_here = self._has_vouched and standby.standing.follows_missed
         is_saved = not is_only_here or (newest is not None and newest.index >= standby.standing.active.since)
         snapshotter = self._snapshots.snapshotter
-        stuck = {peer: replace(reports[peer], has_loaded=False) for peer in self._stuck_standbys(reports)}
+        unfit = self.behind.union(self._stuck_standbys(reports))
+        stuck = {peer: replace(reports[peer], has_loaded=False) for peer in unfit}
         return Facts(
             leader=node.config.node_id,
             term=node.raft.term,
@@ -223,6 +255,8 @@ class SwitchCoordinator:
         hanging = [peer for peer, timer in self._stuck_standbys(reports).items() if timer.is_hanging]
         if self._snapshots.snapshotter.hang_warning and self._standby_processes(reports):
             hanging.append(self._node.config.node_id)
+        if self.behind and not hanging:
+            return f"the deploy waits for node {min(self.behind)} to catch up with the log; check its host"
         if not hanging:
             return ""
         return (
