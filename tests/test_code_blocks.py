@@ -122,6 +122,7 @@ TESTED_BY = {
         ("octopii check", "3\ncp inventory.py", "2\ncp inventory.py", "1\ncp inventory.py", "3\ncp previous/"),
         "test_a_deploy_and_its_reversal_go_by_the_recipes",
     )
+    | {"before.snap": "test_a_rehearsal_on_a_backup_shows_the_migrated_state"}
     | dict.fromkeys(("1\ncp previous/", "--accept-replay"), "test_a_cluster_without_its_old_code_recovers")
     | dict.fromkeys(
         ("--state-machine inventory:Inventory\n", "--renamed-from", "--program"),

@@ -81,6 +81,22 @@ def test_a_deploy_and_its_reversal_go_by_the_recipes(shop):
 
 
 @pytest.mark.heavy
+def test_a_rehearsal_on_a_backup_shows_the_migrated_state(shop):
+    """The classes are those of the page. With a mistaken comparison, the rehearsal warns and shows the damage."""
+    (example,) = blocks("deploy", "Migrations", "python")
+    for host in HOSTS:
+        (shop.settings(host).parent / "shop.py").write_text(example.split("class Shop")[0].replace("OldShop", "Shop"))
+    start(shop, "--state-machine", "shop:Shop")
+    (recipe,) = blocks("deploy", "Migrations", "sh")
+    (shop.directory / "shop.py").write_text(example)
+    assert '"2": true' in shop.type(recipe)
+    (shop.directory / "shop.py").write_text(example.split("assert")[0].replace('"PAID"', "Status.PAID"))
+    printed = shop.type(recipe.splitlines()[-1] + " 2>&1")
+    assert '"2": false' in printed
+    assert "write 'PAID' instead of <Status.PAID: 'paid'>" in printed
+
+
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("section", "first_order"),
     [("No node with the old code is left", 50), ("Accept a replay", 10)],

@@ -21,11 +21,13 @@ from octopii.program.running import BOOKKEEPING_FUNCTIONS, RunningProgram
 from octopii.program.shapes import ProgramRecord
 from octopii.typed.call_marks import CHECKED, MARK_BYTES, REFUSED, plain_calls, plain_size
 from octopii.typed.classes import describe_classes
+from octopii.typed.evolution.member_names import BEFORE_SWITCH, set_within
 from octopii.typed.local_errors import is_local_error, is_own_os_error
 from octopii.typed.machine import RESTORING
 from octopii.typed.tracking.state import count_items
 
 __all__ = [
+    "BEFORE_SWITCH",
     "BOOKKEEPING_FUNCTIONS",
     "CHECKED",
     "MARK_BYTES",
@@ -48,4 +50,5 @@ __all__ = [
     "peek_name",
     "plain_calls",
     "plain_size",
+    "set_within",
 ]

@@ -1,19 +1,58 @@
-"""Runs the migrations of a typed state machine in a unit test, without the earlier class."""
+"""Runs the migrations of a typed state machine in a unit test."""
 
+from collections.abc import Iterator
 from typing import Any, TypeVar
 
-from octopii.typed.machine import TypedStateMachine, declared_types
+from octopii.compat.deprecation import warn_program
+from octopii.state_machine import SnapshotChunks, StateMachine, restore_snapshot
+from octopii.typed.encoding.sorted_sets import SCALARS
+from octopii.typed.evolution.plain import CONTAINERS
+from octopii.typed.evolution.shapes import Shape, alternatives, shape_from_parameters
+from octopii.typed.machine import TypedStateMachine, declared_types, state_types
 from octopii.typed.migrations import migrate_plain
 
 M = TypeVar("M", bound=TypedStateMachine)
 
 
-def migrate_state(state_machine: M, state: dict[str, Any], *, from_version: int) -> M:
+def migrate_state(state_machine: M, state: StateMachine | dict[str, Any], *, from_version: int | None = None) -> M:
     """Give a state machine an earlier state, as a node does when it starts, and return the state machine.
 
-    `state` has the plain values that the method with this `from_version` gets. Raises `ValueError` if a migration is
-    missing or raises, or if the result of the last one does not fit the class.
+    `state` is an instance of the old class, and the migration gets exactly what a node would pass. `from_version`
+    defaults to its `snapshot_version`. `state` can also be a dict of plain values, which the migration with this
+    `from_version` gets as they are.
+
+    Warns of values that no node would pass, and of mistaken comparisons of the enums in an instance. Raises
+    `ValueError` if a migration is missing or raises, or if the result of the last one does not fit the class.
     """
+    if isinstance(state, StateMachine):
+        data = b"".join(SnapshotChunks(state.snapshot()))
+        restore_snapshot(state_machine, version=from_version or state.snapshot_version, data=memoryview(data))
+        return state_machine
+    if from_version is None:
+        raise TypeError("migrate_state() needs from_version for plain values")
+    for text in dict.fromkeys(_find_unlike(state, shape_from_parameters(state_types(state_machine)), [0])):
+        warn_program(f"{text}; give migrate_state an instance of the old class", RuntimeWarning)
     types = declared_types(type(state_machine))
     state_machine.restore(memoryview(migrate_plain(state_machine, types, from_version, state)))
     return state_machine
+
+
+def _find_unlike(value: Any, shape: Shape, positions: list[int]) -> Iterator[str]:
+    """Describe what a node would pass in another form. `positions` are the types that the new class has there."""
+    nodes = [shape[each] for at in positions for each in alternatives(shape, at)]
+    items = [at for node in nodes for at in node.items]
+    if isinstance(value, dict):
+        for key, item in value.items():
+            fields = [field.node for node in nodes for field in node.fields if field.name == key]
+            yield from _find_unlike(key, shape, items[:1])
+            yield from _find_unlike(item, shape, fields + items[1:])
+    elif isinstance(value, CONTAINERS) and not hasattr(value, "_fields"):
+        for at, item in enumerate(value):  # only a tuple has a type for each item
+            yield from _find_unlike(item, shape, items[at : at + 1] or items)
+    elif type(value) not in SCALARS:
+        yield f"no node passes instances of {type(value).__name__}: enums arrive as names, and records as dicts"
+    else:
+        for node in nodes:
+            for name, known in node.members.items():
+                if known == value and value not in node.members:
+                    yield f"if {value!r} stands for a member of {node.name}, a node passes its name, {name!r}"

@@ -135,7 +135,7 @@ class ProgramGate:
         """Why an accepted replay may differ from the effects of a pre-copy; empty if there is no such reason."""
 
     def _update(self, standing: Standing) -> None:
-        has_state = self._is_own(standing.active.name) and not standing.first_missed
+        has_state = self.is_own(standing.active.name) and not standing.first_missed
         self.standing = replace(standing, has_state=has_state)
         self.is_open = has_state and not (standing.active.held_at or self._cancelled)
 
@@ -155,7 +155,8 @@ class ProgramGate:
                     cancelled.append(range(item.base + 1, index))
         return cancelled
 
-    def _is_own(self, name: str) -> bool:
+    def is_own(self, name: str) -> bool:
+        """Whether this replica needs no switch to take over from the program with this name."""
         return self.local is None or not name or self.local.runs(name)
 
     def replays(self, index: int) -> bool:
@@ -194,7 +195,7 @@ class ProgramGate:
         active = self.standing.active
         if isinstance(item, NameProgram):
             if active.name == (item.replaces if isinstance(item, RenameProgram) else "") and not active.held_at:
-                self._activate(ActiveProgram(item.program, index), keeps_state=self._is_own(item.program))
+                self._activate(ActiveProgram(item.program, index), keeps_state=self.is_own(item.program))
         elif not active.name or (item.since, item.held_at) != (active.since, active.held_at):
             return
         elif isinstance(item, SetHold):
@@ -228,7 +229,7 @@ class ProgramGate:
 
     def runs_commands_of(self, active: ActiveProgram, index: int) -> bool:
         """Whether the commands that the snapshot at `index` may contain in place of their effect can be run here."""
-        return self._is_own(active.name) or self.replays(index)
+        return self.is_own(active.name) or self.replays(index)
 
     def can_stand_by(self, active: ActiveProgram) -> bool:
         """Whether the log names a program, in a snapshot with this active program or after it."""
@@ -245,7 +246,7 @@ class ProgramGate:
         could not be restored from it.
         """
         self._restored_at = index
-        is_own = self._is_own(active.name)
+        is_own = self.is_own(active.name)
         hashes = {} if is_own or is_skipped else self._field_hashes()
         self._update(Standing(active, is_inherited=bool(active.name), hashes=hashes))
         may_have_diverged = self.local is not None and index <= self.local.diverged_until

@@ -19,6 +19,7 @@ import msgspec
 
 from octopii.environment import APPLYING
 from octopii.machine_api.outbox import ACTIVE
+from octopii.program import BEFORE_SWITCH, set_within
 from octopii.raft import Entry
 from octopii.raft.messages import MEMBERSHIP
 from octopii.replica.apply.commands import ApplyReport, CommandRunner
@@ -302,7 +303,7 @@ class Player:
         environment.has_stored_commands = False
         state.writes.stop()
         try:
-            with _outside_commands():
+            with _outside_commands(), set_within(BEFORE_SWITCH, state.checks_migrations):
                 split(state.state_machine).restore_rest(memoryview(completion.rest))
         finally:
             state.writes.start()

@@ -27,10 +27,14 @@ from octopii.typed.encoding.codec import Codec
 from octopii.typed.encoding.layouts import find_layout
 from octopii.typed.encoding.pydantic_models import is_model
 from octopii.typed.encoding.sorted_sets import SortedFrozenSet, SortedSet
+from octopii.typed.evolution.member_names import MemberName
 from octopii.typed.evolution.shapes import UNSET_KEY, Shape, ShapeNode, alternatives, shape_from_type, type_text
 
 UNKNOWN: Final[Shape] = [ShapeNode("Any")]
 """The shape of what was stored without one."""
+
+CONTAINERS: Final = (list, tuple, deque, abc.Set)
+"""The classes of plain values with items, apart from `dict`."""
 
 MIN_BULK_ITEMS = 8
 """Items from which a container is checked as a whole. Fewer are converted faster one by one."""
@@ -61,12 +65,6 @@ class PlainRecord(dict[str, Any]):
 
     def __hash__(self) -> int:  # type: ignore[override]
         return hash(frozenset(self.items()))
-
-
-class MemberName(str):
-    """The name of an enum's member. In a union with `str`, only the class tells it from text."""
-
-    __slots__ = ()
 
 
 def _are_unconverted(values: Iterable[Any], shape: Shape, at: int) -> bool:
@@ -146,8 +144,12 @@ def _plain(value: Any, shape: Shape, at: int) -> Any:
         return deque([*_plain_items(items, shape, node.items[0])], maxlen)
     if kind == "tuple":
         return tuple([_plain(item, shape, each) for item, each in zip(value, node.items, strict=True)])
-    if kind == "enum":  # `_missing_` can make members without a name
-        return next((MemberName(name) for name, known in node.members.items() if known == value), value)
+    if kind == "enum":  # `_missing_` can make members without a name, which stay values
+        for name, known in node.members.items():
+            if known == value:
+                member = MemberName(name)
+                member.enum_values = node.members
+                return member
     if kind == "flag":
         return _plain_flag(value, node)
     return msgspec.convert(value, _FROM_TEXT[kind]) if kind in _FROM_TEXT else value
@@ -338,7 +340,7 @@ def _takes(node: ShapeNode, value: Any) -> bool:
     if kind == "tuple":
         return isinstance(value, tuple | list) and len(value) == len(node.items)
     if node.items:
-        return isinstance(value, list | tuple | deque | abc.Set)
+        return isinstance(value, CONTAINERS)
     return kind == "Any" or (str if type(value) is MemberName else type(value)) in _SCALARS.get(kind, ())
 
 

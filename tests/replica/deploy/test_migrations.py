@@ -1,0 +1,189 @@
+"""A deploy stops before the switch if a mistaken comparison of an enum decides its migration."""
+
+import enum
+import random
+from dataclasses import dataclass
+from datetime import date
+from decimal import Decimal
+from functools import cache
+
+import pytest
+
+from octopii import TypedStateMachine, command, migrates
+from octopii.testing import migrate_state
+from octopii.version import ENUM_MIGRATIONS_VERSION
+from tests.replica.deploy.precopies import Rollout, program, typed
+from tests.replica.deploy.rollouts import active, restart, roll, start
+from tests.replica.deploys import halted, result, running
+
+
+class Status(enum.StrEnum):
+    OPEN = "open"
+    PAID = "paid"
+
+
+class Shop(TypedStateMachine, transactional=True):
+    statuses: list[Status]
+
+    @command
+    def store(self, statuses: list[Status]) -> None:
+        self.statuses = statuses
+
+
+@cache
+def keeping(wanted, base=Shop):
+    class Shop(base):
+        snapshot_version = 2
+
+        @migrates(from_version=1)
+        def keep(self, state):
+            return state | {"statuses": [each for each in state["statuses"] if each == wanted]}
+
+    return Shop
+
+
+Mistaken = keeping(Status.PAID)
+
+
+def store(cluster, *statuses):
+    result(cluster, Shop.store.encode(list(statuses)))
+    cluster.settle()
+
+
+def shop(members=3, version=ENUM_MIGRATIONS_VERSION, rolling_deploys=True):
+    cluster = running(*[Shop] * members, cluster_version=version, code="a", rolling_deploys=rolling_deploys)
+    store(cluster, *Status)
+    return cluster
+
+
+def stored(cluster):
+    return [node.applier.state_machine.statuses for node in cluster.nodes.values()]
+
+
+@pytest.mark.slow_variants
+@pytest.mark.parametrize("members", [1, 3])
+def test_a_deploy_stops_until_the_migration_has_the_spelling_of_the_message(members):
+    """It stops at the first node, and nothing is lost."""
+    cluster = shop(members)
+    assert roll(cluster, "b", Mistaken) == members
+    assert "write 'PAID' instead of <Status.PAID: 'paid'>" in halted(cluster)[members]
+    assert not roll(cluster, "c", keeping("PAID"))
+    assert stored(cluster) == [[Status.PAID]] * members
+
+
+@pytest.mark.slow
+def test_a_record_that_arrives_during_the_rollout_stops_it_too():
+    """The first node has passed its trial by then. The old code brings all nodes back."""
+    cluster = shop()
+    store(cluster, Status.OPEN)
+    assert restart(cluster, 3, "b", Mistaken)
+    store(cluster, Status.PAID)
+    assert not restart(cluster, 2, "b", Mistaken)
+    assert all(restart(cluster, node_id, "a", Shop) for node_id in (2, 3))
+    assert stored(cluster) == [[Status.PAID]] * 3
+
+
+@pytest.mark.slow
+def test_a_record_that_arrives_during_a_precopy_prevents_the_switch():
+    """Both standbys have loaded a snapshot without it."""
+
+    class Orders(typed("a"), Shop):
+        pass
+
+    rollout = Rollout(a=program(Orders), b=program(keeping("paid", Orders)))
+    rollout.begin()
+    assert rollout.run(5.0, lambda standing: standing.precopy.term)
+    rollout.world.run_until(lambda: any(node.replica.snapshots.sender.peers for node in rollout.nodes.values()))
+    result(rollout.cluster, b"orders:" + Shop.store.encode([Status.PAID]))
+    rollout.world.run(3.0)
+    assert active(rollout.cluster) == "a"
+    assert "decides the migrated state" in str(halted(rollout.cluster))
+
+
+@pytest.mark.slow
+def test_a_late_member_gets_past_an_own_snapshot_that_the_mistake_decides():
+    """The record was gone before the others switched."""
+    cluster = shop(5)
+    cluster.nodes[1].stop()
+    store(cluster, Status.OPEN)
+    assert not roll(cluster, "b", Mistaken)
+    assert stored(cluster) == [[]] * 5
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("members", [1, 3])
+def test_a_migration_under_the_earlier_cluster_version_keeps_its_result(members):
+    """Killed nodes repeat it, also once the cluster has the new version."""
+    cluster = shop(members, version=ENUM_MIGRATIONS_VERSION - 1)
+    assert not roll(cluster, "b", Mistaken)
+    for node in cluster.nodes.values():
+        node.cluster_version = ENUM_MIGRATIONS_VERSION
+    for _ in range(2):
+        assert not roll(cluster, "b", Mistaken, kills=True)
+    assert stored(cluster) == [[]] * members
+
+
+def test_a_deploy_without_a_switch_only_warns(caplog):
+    """Its node cannot know whether it has served with the migrated state before."""
+    assert not roll(shop(1, rolling_deploys=False), "b", Mistaken)
+    assert "write 'PAID' instead of" in caplog.text
+
+
+def test_a_node_logs_the_items_of_each_field_before_and_after(caplog):
+    """That shows a loss which no comparison has revealed."""
+    caplog.set_level("INFO", "octopii")
+    assert not roll(shop(1), "b", keeping("PAID"))
+    assert "Shop.keep(); items before: {'statuses': 2}, after: {'statuses': 1}" in caplog.text
+
+
+class Right(enum.Flag):
+    READ = 1
+    WRITE = 2
+
+
+@dataclass(frozen=True)
+class Line:
+    status: Status | None
+    rights: Right
+    price: Decimal
+    days: tuple[date, ...]
+
+
+class Ledger(TypedStateMachine, transactional=True):
+    lines: dict[int, Line]
+    groups: dict[Status, set[Line]]
+
+    @command
+    def add(self, key: int, line: Line) -> None:
+        self.lines.pop(key, None)
+        self.lines[key] = line
+        self.groups.setdefault(line.status or Status.OPEN, set()).add(line)
+
+
+class SeeingLedger(Ledger):
+    snapshot_version = 2
+    seen: str = ""
+
+    @migrates(from_version=1)
+    def see(self, state):
+        return state | {"seen": repr(state)}
+
+
+@pytest.mark.slow_variants
+@pytest.mark.parametrize("seed", range(4))
+def test_migrate_state_passes_what_a_node_passes(seed):
+    """On a generated state, both give the migration the same values in the same order, and have the same result."""
+    rng = random.Random(seed)
+    cluster = running(Ledger, cluster_version=ENUM_MIGRATIONS_VERSION, seed=seed)
+    old = Ledger()
+    for _ in range(rng.randrange(1, 40)):
+        days = tuple(map(date.fromordinal, rng.sample(range(1, 800_000), rng.randrange(3))))
+        line = Line(rng.choice([*Status, None]), Right(rng.randrange(4)), Decimal(rng.randrange(999)) / 100, days)
+        key = rng.randrange(20)
+        old.add(key, line)
+        result(cluster, Ledger.add.encode(key, line))
+    start(cluster, 1, "b", SeeingLedger)
+    cluster.settle()
+    served = cluster.nodes[1].applier.state_machine
+    tested = migrate_state(SeeingLedger(), old)
+    assert (tested.seen, tested.lines, tested.groups) == (served.seen, served.lines, served.groups)

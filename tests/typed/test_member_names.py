@@ -1,0 +1,152 @@
+"""A migration that compares a name with its member or value keeps its answer, warns, and may be refused."""
+
+import re
+from contextlib import nullcontext
+
+import pytest
+
+from octopii.testing import migrate_state
+from octopii.typed.evolution.member_names import BEFORE_SWITCH, set_within
+from tests.typed.edits import load
+
+TEXT = "class Status(str, Enum): OPEN = 'open'; PAID = 'paid'"
+PLAIN = "class Status(Enum): OPEN = 'open'; PAID = 'paid'"
+NUMBERS = "class Status(IntEnum): OPEN = 1; PAID = 2"
+SWAPPED = "class Status(str, Enum): OPEN = 'PAID'; PAID = 'OPEN'"
+
+OLD = """
+class App(TypedStateMachine):
+    orders: list[Status] = list(Status)
+"""
+NEW = """
+from copy import deepcopy
+class App(TypedStateMachine):
+    snapshot_version = 2
+    orders: list[str]
+    @migrates(from_version=1)
+    def keep(self, state):
+        print("run")
+        return dict(orders=[x for x in state["orders"] if {}])
+"""
+
+
+def kept(enum, condition, *, new_enum=None, before_switch=False):
+    with set_within(BEFORE_SWITCH, before_switch):
+        return migrate_state(load((new_enum or enum) + NEW.format(condition))(), load(enum + OLD)()).orders
+
+
+def warns():
+    return pytest.warns(RuntimeWarning, match="write 'PAID' instead of")
+
+
+mistakes = pytest.mark.parametrize(
+    ("enum", "condition"),
+    [
+        (TEXT, "x == Status.PAID"),
+        (TEXT, "x == 'paid'"),
+        (TEXT, "'paid' == x"),
+        (TEXT, "not x != 'paid'"),
+        (TEXT, "x in ('paid', 'sent')"),
+        (TEXT, "deepcopy(x) == 'paid'"),
+        (TEXT, "x == 'paid' and 1 / 0"),
+        (PLAIN, "Status.PAID == x"),
+        (PLAIN, "not x != Status.PAID"),
+        (PLAIN, "x in {Status.PAID}"),
+        (NUMBERS, "x == Status.PAID"),
+        (NUMBERS, "x == 2"),
+    ],
+)
+
+
+@mistakes
+def test_a_mistaken_comparison_warns_and_stays_false(enum, condition):
+    """The warning has the right spelling."""
+    with warns():
+        assert kept(enum, condition) == []
+
+
+@mistakes
+def test_a_mistake_that_decides_the_outcome_is_refused_before_a_switch(enum, condition):
+    """That includes one that bypasses a branch which raises."""
+    with warns(), pytest.raises(ValueError, match="decides the migrated state"):
+        kept(enum, condition, before_switch=True)
+
+
+@pytest.mark.parametrize("condition", ["x in ('paid', 'PAID')", "x == 'paid' or x == 'PAID'"])
+def test_a_comparison_with_both_spellings_is_not_refused(condition):
+    """The second run has the same result."""
+    with warns():
+        assert kept(TEXT, condition, before_switch=True) == ["PAID"]
+
+
+@pytest.mark.parametrize(
+    ("enum", "condition"),
+    [
+        (TEXT, "x == 'PAID'"),
+        (TEXT, "x.lower() == 'paid'"),
+        (TEXT, "Status[x] == Status.PAID"),
+        (TEXT, "getattr(x, 'value', x) == 'PAID'"),
+        (NUMBERS, "x not in (True, None, 'OPEN')"),
+        (SWAPPED, "x == 'PAID'"),
+        ("class Status(str, Enum): OPEN = 'OPEN'; PAID = 'PAID'", "x == Status.PAID"),
+    ],
+)
+def test_a_correct_migration_runs_once_without_a_warning(enum, condition, capsys):
+    """A value may be the name of the same member, or of another."""
+    assert kept(enum, condition, before_switch=True) == ["PAID"]
+    assert capsys.readouterr().out == "run\n"
+
+
+@pytest.mark.parametrize(("enum", "expectation"), [(TEXT, warns), (NUMBERS, nullcontext)])
+def test_a_renamed_member_is_known_by_its_text_but_not_by_its_number(enum, expectation):
+    """A number moves to another member if one is inserted."""
+    with expectation():
+        kept(enum, "x == Status.DONE", new_enum=enum.replace("PAID", "DONE"))
+
+
+def test_a_migration_that_raises_warns_too():
+    """The mistake is probably the reason."""
+    with warns(), pytest.raises(ValueError, match="not in list"):
+        kept(TEXT, "state['orders'].index('paid')")
+
+
+@pytest.mark.usefixtures("warnings_reach_the_log")
+def test_the_warning_does_not_fail_a_program_that_makes_warnings_errors(caplog):
+    """It is logged instead."""
+    assert kept(TEXT, "x == 'paid'") == []
+    assert "write 'PAID' instead of 'paid'" in caplog.text
+
+
+RECORDS = """
+class Order(NamedTuple):
+    status: Status | None
+    note: str = ""
+class App(TypedStateMachine):
+    snapshot_version = 2
+    x: dict[Status, list[tuple[str, Order]]]
+    keep = migrates(from_version=1)(lambda self, state: state)
+    def given(self): return dict(x={})
+"""
+
+
+@pytest.mark.parametrize(
+    ("value", "text"),
+    [
+        ("{Status.PAID: []}", "no node passes instances of Status"),
+        ("{'paid': []}", "a node passes its name, 'PAID'"),
+        ("{'OPEN': [('', dict(status='paid'))]}", "a node passes its name, 'PAID'"),
+        ("{'OPEN': [('', Order(None))]}", "no node passes instances of Order"),
+        ("{'OPEN': [('paid', dict(status='PAID', note='paid'))]}", None),
+    ],
+)
+def test_migrate_state_warns_of_plain_values_that_no_node_would_pass(value, text):
+    """Text that only looks like the value of a member is fine where no enum is declared."""
+    new = load(TEXT + RECORDS.format(value))()
+    with pytest.warns(RuntimeWarning, match=re.escape(text)) if text else nullcontext():
+        assert migrate_state(new, new.given(), from_version=1).x
+
+
+def test_migrate_state_needs_the_version_of_plain_values():
+    """Only an instance knows its own."""
+    with pytest.raises(TypeError, match="needs from_version"):
+        migrate_state(load(TEXT + OLD)(), {})
