@@ -222,6 +222,23 @@ def test_a_trial_that_cannot_finish_names_the_cause(check, body, timeout, text):
     assert (code, text in lines[0], len(lines)) == (1, True, 2), lines
 
 
+@pytest.mark.integration
+def test_a_lost_error_class_and_a_wrong_clock_are_warnings(check):
+    """The exit code stays 0."""
+    source = """
+from octopii import CommandError
+class Closed(CommandError): ...
+class App(TypedStateMachine):
+    @command
+    def buy(self) -> None: raise Closed
+    def next_wakeup(self): return self.clock.now() + 60
+"""
+    code, lines = check(source, "--run")
+    assert code == 0
+    assert lines[0].startswith("warning: next_wakeup() returned a time that is decades away")
+    assert lines[1].startswith("warning: callers cannot catch Closed")
+
+
 ON_BYTES = """
 import json
 from octopii import StateMachine

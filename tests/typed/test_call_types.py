@@ -75,8 +75,9 @@ def test_values_pass_through_calls_and_errors(hint, value, transactional):
 
     made, codec, error = machine(hint, hint, transactional=transactional), ErrorCodec(Refused), Refused(value)
     codec.declare(error, made)
-    assert codec.decode(error) is not error
-    for found in call(made, value), codec.decode(error).reason:
+    decoded = codec.decode(error, error.encoded_error[1])
+    assert decoded is not error
+    for found in call(made, value), decoded.reason:
         assert (found, type(found)) == (value, type(value))
         assert isinstance(value, set) or repr(found) == repr(value)
 

@@ -189,9 +189,9 @@ def test_a_query_changes_nothing(cls, code):
 def test_reads_that_would_write_leave_no_trace():
     """A missing key of a defaultdict and a cached property give their values in a query."""
     bank = Bank()
-    assert bank.ask("result = self.groups['x'], ann.doubled") == ([], 200)
+    assert bank.ask("result = repr((self.groups['x'], ann.doubled))") == "([], 200)"
     bank.run("ann.balance = 1")
-    assert (bank.groups, bank.ask("result = ann.doubled")) == ({}, 2)
+    assert (bank.groups, bank.ask("result = repr(ann.doubled)")) == ({}, "2")
 
 
 @pytest.mark.parametrize(

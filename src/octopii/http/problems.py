@@ -111,7 +111,7 @@ def problem_from_error(error: OctopiiError) -> Problem:
     )
     name, wait = type(error).__name__, error.retry_after if isinstance(error, Overloaded) else None
     if isinstance(error, CommandError) and error.encoded_error is not None:
-        name = error.encoded_error[0]
+        name = error.encoded_error[0].removeprefix("octopii.errors.")  # see typed/calls/unlisted_errors.py
     problem = Problem(status, str(error) or name, outcome=outcome, error=name)
     if type(error) in _REASONS:
         problem.members.update(error=type(error).__bases__[0].__name__, reason=name)

@@ -136,3 +136,16 @@ def test_an_exit_in_next_wakeup_ends_no_node() -> None:
     result = Applier(Exits(), timer=lambda: 0.0).run(WakeupWork())
     assert isinstance(result, WakeupResult)
     assert [each.text for each in result.errors] == ["SystemExit"]
+
+
+@pytest.mark.parametrize(("wakeup", "warnings"), [(1.7e9, 1), (86_400 * 3650, 0), (float("inf"), 0), (None, 0)])
+def test_a_wakeup_on_the_wrong_clock_is_logged_once(wakeup, warnings) -> None:
+    """A date is decades away on the monotonic clock."""
+
+    class Sleeps(KvStateMachine):
+        def next_wakeup(self) -> float | None:
+            return wakeup
+
+    applier = Applier(Sleeps(), timer=lambda: 0.0)
+    texts = [each.text for _ in range(2) for each in applier.run(WakeupWork()).errors]
+    assert sum("clock.monotonic()" in text for text in texts) == warnings

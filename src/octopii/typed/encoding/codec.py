@@ -1,6 +1,7 @@
 """`Codec`, the MessagePack encoding of one declared type, for state, arguments and results."""
 
 from collections.abc import Callable
+from enum import EnumType
 from functools import cached_property
 from typing import Any, Final
 
@@ -47,6 +48,8 @@ class Codec:
                     "use a dataclass, or built-in types"
                 )
         self.stored: Final = stored
+        self.value_enums: Final = tuple(each for each in translator.metadata if isinstance(each, EnumType))
+        """The enums of which models in the type keep only the values, because they have `use_enum_values`."""
         self.types: Final[list[Any]] = _declared_nodes(info, translator.stand_ins)
         """msgspec's descriptions of the type and of all within it. What msgspec does not know is a `CustomType`."""
         self.types.extend(CustomType(cls) for cls in translator.classes(hint) if cls in COLLECTIONS)

@@ -25,6 +25,7 @@ from octopii.typed.encoding.hints import class_hints
 from octopii.typed.encoding.pydantic_fields import UNTYPED, field_hint
 from octopii.typed.encoding.records import Constant, Dataclass, Record
 from octopii.typed.encoding.sorted_sets import SortedSet
+from octopii.typed.leniency import has_direct_call_rules
 
 # ruff: noqa: D102
 
@@ -105,7 +106,9 @@ class Model(Record):
     def read(self, value: Any) -> dict[str, Any] | None:
         kind = type(value)
         if kind is not self.cls and not (
-            isinstance(value, self.cls) and kind.model_fields.keys() == self._fields.keys()
+            (isinstance(value, self.cls) and kind.model_fields.keys() == self._fields.keys())
+            # `Page(...)` stands for `Page[Order](...)`, and the decoder checks its items.
+            or (kind is self.cls.__pydantic_generic_metadata__["origin"] and has_direct_call_rules())
         ):
             if isinstance(value, dict | msgspec.Struct) or is_model(kind) or dataclasses.is_dataclass(kind):
                 name = self.cls.__name__  # a dict has passed no validator, and a subclass would lose its own fields

@@ -104,6 +104,7 @@ class Translator:
     """Translates one declared type. `stand_ins` maps the classes that it has defined to the declared ones.
 
     If it `takes_none`, so do the fields that have this default. `has_none_defaults` tells whether it has met any.
+    `metadata` collects what it has met in `Annotated`.
     """
 
     _model = Model
@@ -111,6 +112,7 @@ class Translator:
     def __init__(self, *, sorts_sets: bool, takes_none: bool = False) -> None:
         self._takes_none = takes_none
         self.has_none_defaults = False
+        self.metadata: list[Any] = []
         self._sets: dict[Any, Any] = {set: SortedSet, frozenset: SortedFrozenSet} if sorts_sets else {}
         self._describe = functools.cache(self._new_record)
         self._tagged = functools.cache(functools.partial(self._model, is_tagged=True))
@@ -130,6 +132,7 @@ class Translator:
         while hints:
             hint = hints.pop()
             origin, arguments, metadata = split_hint(hint)
+            self.metadata += metadata
             found[Conversion if any(isinstance(one, Conversion) for one in metadata) else origin] = None
             if origin is not Literal and not is_model(origin) and (key := (origin, repr(arguments))) not in seen:
                 seen.add(key)

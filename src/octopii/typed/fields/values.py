@@ -8,7 +8,7 @@ from collections.abc import Callable
 from datetime import date
 from decimal import Decimal
 from enum import EnumType, Flag
-from functools import cached_property, lru_cache
+from functools import cached_property, lru_cache, partial
 from operator import attrgetter
 from typing import Any, Final
 from uuid import UUID
@@ -28,7 +28,7 @@ from octopii.typed.encoding.pydantic_models import Model, is_model
 from octopii.typed.encoding.records import Record, record_from_class
 from octopii.typed.encoding.sorted_sets import encode_item
 from octopii.typed.evolution.shapes import encode_shape, shape_with_records
-from octopii.typed.leniency import is_lenient, report_change
+from octopii.typed.leniency import has_direct_call_rules, is_lenient, report_change
 
 _EXAMPLES: Final[dict[Any, str]] = {
     dict: "dict[str, int]", defaultdict: "defaultdict[str, int]", OrderedDict: "OrderedDict[str, int]",
@@ -272,7 +272,7 @@ class DeclaredType:
             return None
         try:
             found = self.codec.decode(self.codec.encode(value))
-            is_equal = found == value or _is_same(found, value)
+            is_equal = found == value or _is_same(self.codec.value_enums, found, value)
         except (TypeError, ValueError, OverflowError, msgspec.MsgspecError) as error:
             raise self.refusal(value, str(error)) from None
         if not is_equal:
@@ -321,22 +321,27 @@ def is_immutable(node: declared.Type) -> bool:
     return isinstance(node, _IMMUTABLE_TYPES)
 
 
-def _is_same(found: Any, value: Any) -> bool:
-    """Whether two values have equal contents. NaN counts as equal to NaN, and a record needs no `__eq__`."""
-    if found == value:
+def _is_same(value_enums: tuple[Any, ...], found: Any, value: Any) -> bool:
+    """Whether two values have equal contents. NaN counts as equal to NaN, and a record needs no `__eq__`.
+
+    A member of `value_enums` counts as its value, because pydantic converts neither a default nor an assignment.
+    """
+    if found == value or (isinstance(value, value_enums) and has_direct_call_rules() and found == value.value):
         return True
+    is_same = partial(_is_same, value_enums)
     if plain_class(found) is not plain_class(value):
         return False
     if isinstance(found, set | frozenset) and has_nan_rules():  # the copy of an item with NaN matches nothing
         return encode_item(found - value) == encode_item(value - found)
     if isinstance(found, dict):
         if found.keys() != value.keys():
-            return has_nan_rules() and any(map(has_nan, found)) and _is_same([*found.items()], [*value.items()])
-        return all(_is_same(found[key], item) for key, item in value.items())
+            may_match = bool(value_enums) or any(map(has_nan, found))
+            return may_match and has_nan_rules() and is_same([*found.items()], [*value.items()])
+        return all(is_same(found[key], item) for key, item in value.items())
     if isinstance(found, list | tuple | deque):
-        return len(found) == len(value) and all(map(_is_same, found, value))
+        return len(found) == len(value) and all(map(is_same, found, value))
     if (names := getattr(find_layout(found.__class__), "names", None)) is not None:
-        return all(_is_same(getattr(found, name), getattr(value, name, None)) for name in names)
+        return all(is_same(getattr(found, name), getattr(value, name, None)) for name in names)
     return msgspec.msgpack.encode(found) == msgspec.msgpack.encode(value)
 
 
