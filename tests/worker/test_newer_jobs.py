@@ -1,0 +1,267 @@
+"""A job of newer code waits for a worker that knows all its parameters and fields."""
+
+import dataclasses
+import time
+from collections import deque, namedtuple
+from functools import partial
+from typing import Annotated, NamedTuple, TypedDict
+
+import msgspec
+import pydantic
+import pytest
+
+from octopii import BlockingWorker, JobFailed, TypedStateMachine, around_job, command, current_job, task
+from octopii.jobs import hooks
+from octopii.jobs.messages import ClaimedJob
+from octopii.testing import run_jobs
+from octopii.worker import outcomes
+from octopii.worker.outcomes import MAX_ROLLOUT_POSTPONEMENTS, MAX_ROLLOUT_SECONDS, maybe_postpone_newer_job
+from tests.jobs.tables import Table
+from tests.waiting import wait_until
+
+
+def struct(fields, **options):
+    return msgspec.defstruct("Order", list(fields.items()), **options)
+
+
+def model(fields, name="Order"):
+    return pydantic.create_model(name, **{field: (hint, ...) for field, hint in fields.items()})
+
+
+def dataclass(fields):
+    return dataclasses.make_dataclass("Order", fields.items())
+
+
+RECORDS = {
+    "dataclass": dataclass,
+    "typed dict": partial(TypedDict, "Order"),
+    "named tuple": lambda fields: NamedTuple("Order", list(fields.items())),
+    "model": model,
+    "struct": struct,
+    "strict struct": partial(struct, forbid_unknown_fields=True, rename="upper", tag=True),
+    "array struct": partial(struct, array_like=True),
+    "tagged array struct": partial(struct, array_like=True, tag=True),
+}
+OLD = {"number": int}
+NEW = {"number": int, "note": str | None}
+
+
+def taking(hint):
+    """Return a task with one parameter of this type."""
+
+    def charge(order): ...
+
+    charge.__annotations__ = {"order": hint}
+    return task(charge)
+
+
+def job_for(caller, *args, enqueued_at=0.0, **fields):
+    return ClaimedJob(7, caller.name, caller._message(args, {}).arguments, 1, 0, enqueued_at, 0.0, True, **fields)
+
+
+def assert_only_the_old_worker_postpones(old_hint, new_hint, value):
+    job = job_for(taking(new_hint), value)
+    assert maybe_postpone_newer_job(job, taking(old_hint)).error.startswith("Order has")
+    assert maybe_postpone_newer_job(job, taking(new_hint)) is None
+
+
+@task(name="charge")
+def old_charge(number: int) -> int:
+    return number
+
+
+@task(name="charge")
+async def old_async_charge(number: int) -> int:
+    return number
+
+
+@task(name="charge")
+def new_charge(number: int, note: str = "") -> tuple[str, int]:
+    return note, current_job().attempt
+
+
+# --- which jobs wait --------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("define", RECORDS.values(), ids=RECORDS)
+def test_a_new_field_postpones_the_job(define):
+    """That holds for each kind of record, even if the value is None."""
+    new = define(NEW)
+    assert_only_the_old_worker_postpones(define(OLD), new, new(number=1, note=None))
+
+
+@pytest.mark.parametrize("define", RECORDS.values(), ids=RECORDS)
+def test_a_new_field_is_found_inside_another_record(define):
+    """The outer record has not changed."""
+    inner = dataclass(NEW)
+    outer = define({"item": inner})
+    assert_only_the_old_worker_postpones(define({"item": dataclass(OLD)}), outer, outer(item=inner(1, None)))
+
+
+@pytest.mark.parametrize(
+    ("hint", "wrap"),
+    [
+        (lambda cls: list[cls | None], lambda order: [None, order]),
+        (lambda cls: tuple[int, cls], lambda order: (1, order)),
+        (lambda cls: tuple[cls, ...], lambda order: (order,)),
+        (lambda cls: dict[str, cls], lambda order: {"a": order}),
+        (lambda cls: deque[cls], lambda order: deque([order], maxlen=2)),
+        (lambda cls: Annotated[cls, msgspec.Meta(title="an order")], lambda order: order),
+    ],
+)
+def test_a_new_field_is_found_inside_a_container(hint, wrap):
+    """The search follows the form in which the container is stored."""
+    new = dataclass(NEW)
+    assert_only_the_old_worker_postpones(hint(dataclass(OLD)), hint(new), wrap(new(1, None)))
+
+
+@pytest.mark.parametrize(
+    ("kind", "other"),
+    [
+        ("model", model({}, "Other")),
+        ("strict struct", msgspec.defstruct("Other", [], tag=True)),
+        ("tagged array struct", msgspec.defstruct("Other", [], tag=True, array_like=True)),
+        ("dataclass", namedtuple("Other", [])),
+        ("dataclass", msgspec.defstruct("Other", [], array_like=True)),
+    ],
+)
+def test_another_member_of_a_union_does_not_count(kind, other):
+    """It lacks all fields of the value."""
+    new = RECORDS[kind](NEW)
+    assert_only_the_old_worker_postpones(other | RECORDS[kind](OLD), other | new, new(number=1, note=None))
+
+
+@pytest.mark.parametrize("value", ["text", [1, 2], {"number": "text"}, {}])
+def test_an_argument_of_a_wrong_type_is_not_postponed(value):
+    """The attempt fails at once."""
+    assert maybe_postpone_newer_job(job_for(taking(type(value)), value), taking(dataclass(OLD))) is None
+
+
+def test_a_type_that_cannot_be_encoded_is_left_to_the_attempt():
+    """Its error must not end the worker."""
+    assert maybe_postpone_newer_job(job_for(taking(int), 1), taking("Undefined")) is None
+
+
+def test_run_jobs_raises_for_an_unknown_parameter():
+    """A test has no newer worker to wait for."""
+
+    class Shop(TypedStateMachine, transactional=True):
+        @command
+        def buy(self) -> None:
+            new_charge.enqueue(1, "gift")
+
+    shop = Shop()
+    shop.buy()
+    calls = shop.clock.octopii_environment.jobs
+    calls[0] = msgspec.structs.replace(calls[0], task=old_charge)
+    with pytest.raises(TypeError, match="has no parameter 'note'"):
+        run_jobs(shop)
+
+
+# --- for how long -----------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("version", [2, 5])
+def test_the_limit_takes_a_day_even_for_a_job_from_long_ago(version):
+    """Cluster version 2 counts no postponements, and still reaches the limit."""
+    table = Table(version=version)
+    table.enqueue("charge", job_for(new_charge, 1, "gift").arguments)
+    worker = table.join("charge")
+
+    def postpone():
+        (job,) = table.claim(worker).jobs
+        return maybe_postpone_newer_job(msgspec.structs.replace(job, enqueued_at=0.0), old_charge)
+
+    for _ in range(MAX_ROLLOUT_POSTPONEMENTS):
+        outcome = postpone()
+        table.claim(worker, 0, outcome)
+        table.wait(outcome.seconds + 0.001)
+    assert postpone() is None
+    assert table.seconds == pytest.approx(MAX_ROLLOUT_SECONDS, rel=0.1)
+
+
+def test_a_recent_job_waits_however_often_it_has_raised_retry():
+    """Both kinds of postponement share one count."""
+    job = job_for(new_charge, 1, "gift", enqueued_at=time.time(), postponements=10_000)
+    assert maybe_postpone_newer_job(job, old_charge).is_postponed
+
+
+def test_a_job_that_was_retried_by_hand_waits_again():
+    """Its earlier postponements do not count."""
+    job = job_for(new_charge, 1, "gift", postponements=10_000, earlier_postponements=10_000)
+    assert maybe_postpone_newer_job(job, old_charge).is_postponed
+
+
+# --- with a worker ----------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def client(octopii_cluster, monkeypatch):
+    """Return the client of one node. Postponements begin short."""
+    monkeypatch.setattr(outcomes, "ROLLOUT_BACKOFF_SECONDS", 0.01)
+    return octopii_cluster(None, nodes=1).client
+
+
+@pytest.mark.slow_variants
+@pytest.mark.parametrize("old", [old_charge, old_async_charge])
+def test_a_new_worker_runs_the_first_attempt_of_a_postponed_job(client, old):
+    """The task has no retries, and the new argument arrives."""
+    job = client.enqueue(new_charge, 1, "gift")
+    with BlockingWorker(client, old):
+        wait_until(lambda: job.info().postponements)
+    with BlockingWorker(client, new_charge):
+        assert job.result(30) == ("gift", 1)
+
+
+def run_behind_newer_jobs(client):
+    """Let an old worker run a job that is queued behind many jobs of newer code, and return that job."""
+    client.enqueue_many(new_charge, [(1, "gift")] * 50)
+    job = client.enqueue(old_charge, 2)
+    with BlockingWorker(client, old_charge):
+        assert job.result(30) == 2
+    return job
+
+
+@pytest.mark.slow
+def test_a_worker_warns_once_for_each_task(client, caplog):
+    """The warning names the task and what it lacks."""
+    run_behind_newer_jobs(client)
+    (warning,) = [each for each in caplog.messages if "postponed" in each]
+    assert warning.startswith("jobs of charge are postponed: old_charge() has no parameter 'note'")
+
+
+@pytest.mark.slow
+def test_hooks_do_not_see_a_postponed_job(client, monkeypatch):
+    """A hook could report an error, or replace it with `Fail`."""
+    monkeypatch.setattr(hooks, "HOOKS", [])
+    seen = []
+
+    @around_job
+    def note(job):
+        seen.append(job.id)
+        yield
+
+    assert [run_behind_newer_jobs(client).id] == seen
+
+
+@pytest.mark.slow
+def test_a_job_fails_at_the_limit(client, monkeypatch):
+    """Its error names what the worker lacks."""
+    monkeypatch.setattr(outcomes, "MAX_ROLLOUT_POSTPONEMENTS", 2)
+    monkeypatch.setattr(outcomes, "MAX_ROLLOUT_SECONDS", -60)
+    job = client.enqueue(new_charge, 1, "gift")
+    with BlockingWorker(client, old_charge), pytest.raises(JobFailed, match=r"TypeError: .* no parameter 'note'"):
+        job.result(30)
+    assert job.info().postponements == 2
+
+
+@pytest.mark.slow
+def test_a_type_error_of_the_task_itself_fails_at_once(client):
+    """That holds even if it is about an unknown keyword argument."""
+
+    @task
+    def careless() -> None:
+        old_charge(1, note="gift")
+
+    with BlockingWorker(client, careless), pytest.raises(JobFailed, match="TypeError"):
+        client.enqueue(careless).result(30)
