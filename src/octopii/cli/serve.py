@@ -223,6 +223,7 @@ def _serve(
         release_signals()
     loaded = load_machine(state_machine)
     output.attach()  # its module may have set up logging
+    output.include(type(loaded).__module__)
     if restore is not None:
         if restore.is_archive:  # its export has to end with this process
             stop.install(config)
