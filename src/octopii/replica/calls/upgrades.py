@@ -323,7 +323,8 @@ class ClusterUpgrades(UpgradeCoordinator):
         found = {}
         for peer in sorted(self._others) if self.pending else ():
             if peer not in self.reported:
-                found[peer] = f"is not connected to node {self._node.config.node_id}"
+                if not self._is_new:  # a new cluster holds its commands, and then activates without that member
+                    found[peer] = f"is not connected to node {self._node.config.node_id}"
             elif self.reported[peer] < TRANSACTIONS_VERSION:
                 found[peer] = "runs an older release of Octopii"
             elif (declared := self._programs[peer][1]) != self.declared_hash:
