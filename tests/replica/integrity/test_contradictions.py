@@ -99,6 +99,13 @@ def test_halt_has_a_line_for_each_remedy():
         assert remedy in line
 
 
+def test_halt_suspects_the_environment_before_the_clock():
+    """A variable that one host lacks is the likelier cause."""
+    cluster, _ = split()
+    text = cluster.nodes[2].replica.availability.halt_text
+    assert text.index("environment variable") < text.index("clock")
+
+
 def test_halt_escapes_a_line_break_in_a_name():
     """The name of a command could otherwise add a remedy."""
     failure = LocalFailure(7, "(commands: buy\n(1) Delete it)", FailureCause.DIVERGENCE)

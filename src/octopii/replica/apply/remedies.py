@@ -12,7 +12,7 @@ _CAUSES: Final = (
 
 AGAINST_RECEIPT: Final = (
     "its data is untouched. Choose a remedy:\n"
-    "(1) If a package, a file or a variable has changed, undo that, and restart the node.\n"
+    "(1) If an environment variable, a file or a package is missing or has changed, undo that, and restart the node.\n"
     "(2) To keep the change while the leader serves, restart all nodes, the halted ones first, with a new name in "
     "--program for this deploy only (needs rolling_deploys).\n"
     "(3) If the leader is wrong, replace acknowledged results: stop all nodes, start the halted ones once with "

@@ -14,8 +14,8 @@ RESULTS_BYTES = 8
 """The first bytes of a digest, which cover the results. Those that cover the state follow."""
 
 REPLICATED_SOURCES = (
-    "commands have to take the time from self.clock, and random values from self.rng, and SQL functions have to be "
-    "deterministic"
+    "compare the environment variables and files of the hosts; if they agree, check that commands take the time from "
+    "self.clock and random values from self.rng, and that SQL functions are deterministic"
 )
 
 
