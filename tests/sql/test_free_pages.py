@@ -82,6 +82,22 @@ def test_a_snapshot_has_no_deleted_rows(monkeypatch):
     assert file_mib(other) == 0
 
 
+def test_a_snapshot_has_no_deleted_row_after_the_end_of_a_long_row():
+    """The new row takes the pages of the deleted row, and fills only a part of the last page."""
+    member = Member("CREATE TABLE dbstat (a)", "INSERT INTO dbstat VALUES (replace(hex(zeroblob(999)), 0, 'deleted'))")
+    member.execute("DELETE FROM dbstat", "INSERT INTO dbstat VALUES (zeroblob(4100))")
+    assert b"deleted" not in b"".join(member.state_machine.snapshot()())
+
+
+@pytest.mark.parametrize("table", ["t (a UNIQUE)", "t (a PRIMARY KEY) WITHOUT ROWID"])
+def test_a_snapshot_keeps_every_byte_of_long_rows(table):
+    """Tables and indexes divide a row among pages in different ways."""
+    member = Member(f"CREATE TABLE {table}", f"INSERT INTO t SELECT printf('%.*c', 97 * n, 'x') FROM {numbers(100)}")
+    other = member.restored()
+    assert other.read("SELECT a FROM t").rows == member.read("SELECT a FROM t").rows
+    assert other.read("PRAGMA integrity_check").rows == [("ok",)]
+
+
 def test_a_database_from_before_cluster_version_3_stays_as_it_is():
     """Only VACUUM could shrink it, which may change row ids."""
     member = Member()

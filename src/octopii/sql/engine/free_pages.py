@@ -26,6 +26,12 @@ MAX_SECONDS = 1.0
 
 _INCREMENTAL = 2
 
+# A user's table may be named dbstat. An overflow page has 4 bytes for the number of the next page, then its payload.
+_UNUSED_OVERFLOW = """
+    CREATE VIRTUAL TABLE temp.pages USING dbstat(main);
+    SELECT (pageno - 1) * pgsize + 4 + payload, unused FROM temp.pages WHERE pagetype = 'overflow' AND unused > 0
+"""
+
 
 def allow_shrinking(connection: apsw.Connection) -> None:
     """Turn `auto_vacuum` on if the database has no tables. Rewriting a full one might change its row ids."""
@@ -77,6 +83,19 @@ def shrink_copy(path: str) -> None:
             # A commit in the mode FULL moves only the pages in use. Without a journal, it needs no further space.
             for setting in ("synchronous=off", "journal_mode=off", "auto_vacuum=FULL", f"auto_vacuum={_INCREMENTAL}"):
                 copy.execute(f"PRAGMA {setting}").fetchall()
+
+
+def clear_overflow_pages(path: str) -> None:
+    """Overwrite the unused bytes after each long row, in a copy that nobody else uses.
+
+    SQLite does not clear a free page that it takes for the end of a long row, so the rest may be a deleted row.
+    `secure_delete=on` would prevent that, but a DROP would then need as much free space as its table has.
+    """
+    # SQLError: this build of SQLite has no dbstat.
+    with open(path, "r+b") as file, closing(apsw.Connection(path)) as copy, suppress(apsw.SQLError):
+        for offset, size in copy.execute(_UNUSED_OVERFLOW):
+            file.seek(offset)
+            file.write(bytes(size))
 
 
 def _copy_log(connection: apsw.Connection) -> bool:

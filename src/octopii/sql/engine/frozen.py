@@ -9,7 +9,7 @@ from contextlib import closing
 
 import apsw
 
-from octopii.sql.engine.free_pages import count_returnable, shrink_copy
+from octopii.sql.engine.free_pages import clear_overflow_pages, count_returnable, shrink_copy
 from octopii.sql.engine.reads import delete_database
 
 COPIED_PAGES = 256
@@ -62,6 +62,7 @@ def _read_copy(source: apsw.Connection, path: str) -> Iterator[bytes]:
         target.close()
         source.close()
         shrink_copy(path)
+        clear_overflow_pages(path)
         with open(path, "rb") as file:
             while chunk := file.read(CHUNK_BYTES):
                 yield chunk
