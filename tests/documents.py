@@ -74,5 +74,5 @@ def can_run(command: str) -> bool:
 
 def runs_in_a_shell(block: Block) -> bool:
     """Whether `tests/integration/test_shell_blocks.py` runs it. The pages in `own_tests` need more than a shell."""
-    own_tests = (*RECIPES, "docs/deploy.md", "docs/django.md")
+    own_tests = (*RECIPES, "docs/data.md", "docs/deploy.md", "docs/django.md")
     return block.page not in own_tests and any(map(can_run, block.commands))

@@ -66,6 +66,9 @@ TESTED_BY = {
     )
     | {"/backup/archived": "test_an_archive_that_is_newer_than_the_last_node_is_chosen"}
     | {"copy-of-node-1": "test_a_disk_snapshot_is_restored", "before.db": "test_lost_rows_are_copied_from_a_file"},
+    "docs/data.md": {"import csv": "test_an_interrupted_import_can_be_repeated"}
+    | dict.fromkeys(("octopii history", "--until", "Shop.correct"), "test_a_wrong_value_is_traced_and_corrected")
+    | dict.fromkeys(("Shop.erase", "filler", "octopii compact", "rm -r"), "test_a_customer_is_erased_under_writes"),
     "docs/coordination.md": {
         "holders     waiters": "test_the_page_on_coordination",
         "def lifespan": "test_the_parts_of_web_applications_work",

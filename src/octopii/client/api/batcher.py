@@ -263,7 +263,11 @@ def _copy_exception(error: BaseException) -> BaseException:
 def check_command_size(command: bytes, limit: int) -> None:
     """Raise `TooLarge` for a command that no node accepts, before it is batched with others."""
     if len(command) > limit and (size := plain_size(command)) > limit:
-        raise TooLarge(f"a command of {size} bytes is over max_command_bytes = {limit}", size=size, limit=limit)
+        raise TooLarge(
+            f"a command of {size} bytes is over max_command_bytes = {limit}; send the data in parts (see docs/data.md)",
+            size=size,
+            limit=limit,
+        )
 
 
 def set_results(futures: Sequence[Any], results: Sequence[object]) -> None:

@@ -333,7 +333,7 @@ def too_large(pending: PendingSend, settings: SharedSettings) -> Failure | None:
         return None
     limit = getattr(settings, name)
     what = f"a command of {size} bytes exceeds" if count == 1 else f"{count} commands of {size} bytes exceed"
-    text = f"{what} the nodes' {name} = {limit}"
+    text = f"{what} the nodes' {name} = {limit}; send the data in parts (see docs/data.md)"
     return Failure(request_id=0, kind=FailureKind.TOO_LARGE, text=text, size=size, limit=limit)
 
 
