@@ -14,8 +14,8 @@ from octopii import BlockingWorker, JobFailed, TypedStateMachine, around_job, co
 from octopii.jobs import hooks
 from octopii.jobs.messages import ClaimedJob
 from octopii.testing import run_jobs
-from octopii.worker import outcomes
-from octopii.worker.outcomes import MAX_ROLLOUT_POSTPONEMENTS, MAX_ROLLOUT_SECONDS, maybe_postpone_newer_job
+from octopii.worker import newer_jobs
+from octopii.worker.newer_jobs import MAX_ROLLOUT_POSTPONEMENTS, MAX_ROLLOUT_SECONDS, NewerJobs
 from tests.jobs.tables import Table
 from tests.waiting import wait_until
 
@@ -37,10 +37,9 @@ RECORDS = {
     "typed dict": partial(TypedDict, "Order"),
     "named tuple": lambda fields: NamedTuple("Order", list(fields.items())),
     "model": model,
-    "struct": struct,
     "strict struct": partial(struct, forbid_unknown_fields=True, rename="upper", tag=True),
-    "array struct": partial(struct, array_like=True),
-    "tagged array struct": partial(struct, array_like=True, tag=True),
+    "array struct": partial(struct, forbid_unknown_fields=True, array_like=True),
+    "tagged array struct": partial(struct, forbid_unknown_fields=True, array_like=True, tag=True),
 }
 OLD = {"number": int}
 NEW = {"number": int, "note": str | None}
@@ -57,6 +56,10 @@ def taking(hint):
 
 def job_for(caller, *args, enqueued_at=0.0, **fields):
     return ClaimedJob(7, caller.name, caller._message(args, {}).arguments, 1, 0, enqueued_at, 0.0, True, **fields)
+
+
+def maybe_postpone_newer_job(job, known):
+    return NewerJobs().maybe_postpone(job, known)
 
 
 def assert_only_the_old_worker_postpones(old_hint, new_hint, value):
@@ -93,9 +96,26 @@ def test_a_new_field_postpones_the_job(define):
 @pytest.mark.parametrize("define", RECORDS.values(), ids=RECORDS)
 def test_a_new_field_is_found_inside_another_record(define):
     """The outer record has not changed."""
-    inner = dataclass(NEW)
-    outer = define({"item": inner})
-    assert_only_the_old_worker_postpones(define({"item": dataclass(OLD)}), outer, outer(item=inner(1, None)))
+    inner = define(NEW)
+    outer = dataclass({"item": inner})
+    value = outer(item=inner(number=1, note=None))
+    assert_only_the_old_worker_postpones(dataclass({"item": define(OLD)}), outer, value)
+
+
+@pytest.mark.parametrize(
+    ("define", "value"),
+    [
+        (struct, {"number": 1, "note": None}),
+        (lambda fields: struct({"item": dataclass(fields)}), {"item": {"number": 1, "note": None}}),
+        (lambda fields: RECORDS["named tuple"]({"item": dataclass(fields)}), [{"number": 1, "note": None}]),
+        (lambda fields: deque[dataclass(fields)], {"maxlen": 2, "items": [{"number": 1, "note": None}]}),
+    ],
+)
+def test_a_job_that_earlier_releases_ran_without_a_field_runs_with_a_warning(define, value, caplog):
+    """A program may have removed that field on purpose."""
+    job = job_for(taking(type(value)), value)
+    assert maybe_postpone_newer_job(job, taking(define(OLD))) is None
+    assert "run without a field: Order has no field 'note'" in caplog.text
 
 
 @pytest.mark.parametrize(
@@ -105,7 +125,7 @@ def test_a_new_field_is_found_inside_another_record(define):
         (lambda cls: tuple[int, cls], lambda order: (1, order)),
         (lambda cls: tuple[cls, ...], lambda order: (order,)),
         (lambda cls: dict[str, cls], lambda order: {"a": order}),
-        (lambda cls: deque[cls], lambda order: deque([order], maxlen=2)),
+        (lambda cls: deque[cls], lambda order: deque([order])),
         (lambda cls: Annotated[cls, msgspec.Meta(title="an order")], lambda order: order),
     ],
 )
@@ -198,7 +218,7 @@ def test_a_job_that_was_retried_by_hand_waits_again():
 @pytest.fixture
 def client(octopii_cluster, monkeypatch):
     """Return the client of one node. Postponements begin short."""
-    monkeypatch.setattr(outcomes, "ROLLOUT_BACKOFF_SECONDS", 0.01)
+    monkeypatch.setattr(newer_jobs, "ROLLOUT_BACKOFF_SECONDS", 0.01)
     return octopii_cluster(None, nodes=1).client
 
 
@@ -247,8 +267,8 @@ def test_hooks_do_not_see_a_postponed_job(client, monkeypatch):
 @pytest.mark.slow
 def test_a_job_fails_at_the_limit(client, monkeypatch):
     """Its error names what the worker lacks."""
-    monkeypatch.setattr(outcomes, "MAX_ROLLOUT_POSTPONEMENTS", 2)
-    monkeypatch.setattr(outcomes, "MAX_ROLLOUT_SECONDS", -60)
+    monkeypatch.setattr(newer_jobs, "MAX_ROLLOUT_POSTPONEMENTS", 2)
+    monkeypatch.setattr(newer_jobs, "MAX_ROLLOUT_SECONDS", -60)
     job = client.enqueue(new_charge, 1, "gift")
     with BlockingWorker(client, old_charge), pytest.raises(JobFailed, match=r"TypeError: .* no parameter 'note'"):
         job.result(30)

@@ -72,7 +72,7 @@ class LossCheck:
         for name, field in fields.items():
             if name in record.hints:
                 self._check(record.hints[name], field)
-            elif self._checks_fields:
+            elif self._checks_fields and not (is_model(cls) and name in ("$unset", "$extra", "$type")):
                 raise TypeError(f"{cls.__name__} has no field {name!r:.100}, so its value would be lost")
 
 

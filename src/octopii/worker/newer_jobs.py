@@ -1,0 +1,49 @@
+"""Lets a job wait for a worker with newer code, if it has a parameter or a field that this worker does not know."""
+
+import time
+from typing import Any
+
+from octopii.jobs.messages import MAX_ERROR_CHARACTERS, ClaimedJob, Outcome
+from octopii.jobs.tasks import Task, accepts_arguments, find_unknown_argument
+from octopii.worker.outcomes import choose_backoff, logger, shorten
+
+MAX_ROLLOUT_SECONDS = 86_400
+MAX_ROLLOUT_POSTPONEMENTS = 400
+"""A job waits for a worker with newer code until it has reached both this age and these postponements, which take
+about as long. The age alone would fail a job with a long delay, and the count alone a job that often raises `Retry`."""
+
+ROLLOUT_BACKOFF_SECONDS = 5.0
+MAX_ROLLOUT_BACKOFF_SECONDS = 300.0
+"""The first and the longest such postponement. A short rollout delays jobs little, and a long one writes little."""
+
+
+class NewerJobs:
+    """Checks the jobs of one worker, and warns once for each task."""
+
+    def __init__(self) -> None:
+        self._warned: set[tuple[str, str]] = set()
+
+    def maybe_postpone(self, job: ClaimedJob, task: Task[..., Any]) -> Outcome | None:
+        """Return the outcome of a job that has to wait. Its `error` has the reason."""
+        count = job.failures + job.visible_postponements  # cluster version 2 counts a postponement as a failure
+        if count >= MAX_ROLLOUT_POSTPONEMENTS and time.time() >= job.enqueued_at + MAX_ROLLOUT_SECONDS:
+            return None
+        try:
+            unknown = find_unknown_argument(task, job.arguments)
+            if not unknown:
+                return None
+            is_ignored = accepts_arguments(task, job.arguments)
+        except Exception:  # noqa: BLE001  (the attempt reports it)
+            return None
+
+        reason = shorten(unknown, MAX_ERROR_CHARACTERS)
+        effect = "run without a field" if is_ignored else "are postponed"
+        if (job.task, effect) not in self._warned:
+            self._warned.add((job.task, effect))
+            logger.warning(
+                "jobs of %s %s: %s; restart this worker with the code that has enqueued them", job.task, effect, reason
+            )
+        if is_ignored:  # programs rely on that to remove a field of a struct
+            return None
+        delay = choose_backoff(ROLLOUT_BACKOFF_SECONDS, MAX_ROLLOUT_BACKOFF_SECONDS, count)
+        return Outcome(job.id, job.attempt, "delayed", delay, error=reason, is_postponed=True)
