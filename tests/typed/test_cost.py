@@ -128,5 +128,5 @@ def test_changing_and_sorting_everything_is_linear():
 def test_applier_sets_no_context_variable():
     """In a context that is not empty, each typed command has to set up `decimal` first."""
     context = contextvars.Context()
-    context.run(Applier(TypedStateMachine(), timer=float).run, ApplyWork([], {}))
+    context.run(Applier(type("Empty", (TypedStateMachine,), {})(), timer=float).run, ApplyWork([], {}))
     assert not context

@@ -4,7 +4,7 @@ import warnings
 
 from octopii.interpreter import current_stack, module_name
 
-_NOT_THE_PROGRAM = frozenset({"octopii", "abc", "click", "importlib", "typer", "typing"})
+_NOT_THE_PROGRAM = frozenset({"octopii", "abc", "click", "contextlib", "importlib", "typer", "typing"})
 """Packages whose frames lie between the user's line and the warning."""
 
 

@@ -15,7 +15,7 @@ import msgspec
 
 from octopii.errors import MAX_ARGUMENTS_BYTES, CommandError, QueueEmpty
 from octopii.state_machine import StateMachine
-from octopii.typed.calls.arguments import Change, ErrorCodec
+from octopii.typed.calls.arguments import Change, ErrorCodec, takes_any_arguments
 from octopii.version import DIRECT_CALLS_VERSION
 
 UNLISTED: Final = "octopii.errors.CommandError"
@@ -61,7 +61,7 @@ def decode_unlisted(error: CommandError, payload: bytes, listed: ErrorClasses) -
         kind = _find_class(names, listed)
         if kind.__qualname__ == names[0]:
             return _codec(kind).decode(error, arguments)
-        return kind(*error.args) if kind.__init__ is CommandError.__init__ else error
+        return kind(*error.args) if takes_any_arguments(kind) else error
     except Exception:  # noqa: BLE001  (user code: if the class has changed, the text must do)
         return error
 
