@@ -1,16 +1,19 @@
 """The file of a database shrinks after deletes if it is mostly empty, or if its disk is short of space."""
 
 import os
+import random
 import threading
 from contextlib import closing
 from pathlib import Path
 
+import apsw
 import pytest
 
 from octopii.replica.disk.data_directory import DiskSpace
 from octopii.replica.snapshot.snapshotter import Snapshotter
 from octopii.sql import SqliteStateMachine, connect
 from octopii.sql.engine import checkpoints, free_pages
+from octopii.sql.engine.frozen import freeze
 from octopii.sql.messages import Execute, Result, Statement, Transaction, Try, decode_reply, encode
 from octopii.state_machine import environment_of
 from octopii.testing.cluster import LocalCluster
@@ -89,13 +92,37 @@ def test_a_snapshot_has_no_deleted_row_after_the_end_of_a_long_row():
     assert b"deleted" not in b"".join(member.state_machine.snapshot()())
 
 
-@pytest.mark.parametrize("table", ["t (a UNIQUE)", "t (a PRIMARY KEY) WITHOUT ROWID"])
-def test_a_snapshot_keeps_every_byte_of_long_rows(table):
-    """Tables and indexes divide a row among pages in different ways."""
-    member = Member(f"CREATE TABLE {table}", f"INSERT INTO t SELECT printf('%.*c', 97 * n, 'x') FROM {numbers(100)}")
-    other = member.restored()
-    assert other.read("SELECT a FROM t").rows == member.read("SELECT a FROM t").rows
-    assert other.read("PRAGMA integrity_check").rows == [("ok",)]
+def open_with_functions(path):
+    """Return a connection with a function and a collation that the connections of a snapshot lack."""
+    db = apsw.Connection(str(path))
+    db.create_scalar_function("mirror", lambda text: text[::-1], deterministic=True)
+    db.create_collation("falling", lambda a, b: (a < b) - (a > b))
+    return db
+
+
+@pytest.mark.slow_variants
+@pytest.mark.parametrize("seed", range(8))
+def test_a_snapshot_keeps_every_byte_of_long_rows(seed, tmp_path):
+    """Tables and indexes divide a row among pages in different ways. No value has a zero, so each stray zero shows."""
+    rng = random.Random(seed)
+    page_size = (512, 1024, 4096, 65536)[seed % 4]
+    contents = "SELECT rowid, * FROM t; SELECT * FROM u; PRAGMA integrity_check"
+    with closing(open_with_functions(tmp_path / "source")) as db:
+        db.execute(f"""
+            PRAGMA synchronous=off; PRAGMA page_size={page_size}; PRAGMA auto_vacuum={rng.choice([0, 2])};
+            PRAGMA journal_mode=wal; PRAGMA secure_delete=fast;
+            CREATE TABLE t (a UNIQUE); CREATE INDEX i ON t (mirror(a));
+            CREATE TABLE u (a COLLATE falling PRIMARY KEY) WITHOUT ROWID
+        """).fetchall()
+        for _ in range(60):
+            table = rng.choice("tu")
+            size = page_size * rng.randint(1, 3) - rng.randrange(rng.choice([50, page_size]))
+            db.execute(f"REPLACE INTO {table} VALUES (?)", [rng.randbytes(size).hex()[:size]])
+            db.execute(f"DELETE FROM {table} WHERE length(a) % 40 = ?", [rng.randrange(40)])
+        expected = db.execute(contents).fetchall()
+        (tmp_path / "copy").write_bytes(b"".join(freeze(db.filename, str(tmp_path / "spare"), prefers_in_place=False)))
+    with closing(open_with_functions(tmp_path / "copy")) as copy:
+        assert copy.execute(contents).fetchall() == expected
 
 
 def test_a_database_from_before_cluster_version_3_stays_as_it_is():
