@@ -20,6 +20,7 @@ class App(TypedStateMachine):
 """
 NEW = """
 from copy import deepcopy
+from pickle import dumps, loads
 class App(TypedStateMachine):
     snapshot_version = 2
     orders: list[str]
@@ -48,6 +49,7 @@ mistakes = pytest.mark.parametrize(
         (TEXT, "not x != 'paid'"),
         (TEXT, "x in ('paid', 'sent')"),
         (TEXT, "deepcopy(x) == 'paid'"),
+        (TEXT, "loads(dumps(x, protocol=0)) == 'paid'"),
         (TEXT, "x == 'paid' and 1 / 0"),
         (PLAIN, "Status.PAID == x"),
         (PLAIN, "not x != Status.PAID"),
@@ -84,6 +86,7 @@ def test_a_comparison_with_both_spellings_is_not_refused(condition):
     [
         (TEXT, "x == 'PAID'"),
         (TEXT, "x.lower() == 'paid'"),
+        (TEXT, "type(x)(x.lower()) == 'paid'"),
         (TEXT, "Status[x] == Status.PAID"),
         (TEXT, "getattr(x, 'value', x) == 'PAID'"),
         (NUMBERS, "x not in (True, None, 'OPEN')"),

@@ -49,7 +49,12 @@ class MemberName(str):
     def __deepcopy__(self, memo: object) -> str:
         return self  # a copy of each record would otherwise copy `enum_values`
 
+    def __getstate__(self) -> object:
+        return super().__getstate__()  # the oldest protocols of pickle refuse slots without this override
+
     def _stands_for(self, other: object) -> bool:
+        if not hasattr(self, "enum_values"):  # the migration has made it, as in `type(text)(text.strip())`
+            return False
         name = str(self)
         if isinstance(other, enum.Enum):
             if type(other).__members__.get(name) is other:
