@@ -157,6 +157,26 @@ def test_an_argument_of_a_wrong_type_is_not_postponed(value):
     assert maybe_postpone_newer_job(job_for(taking(type(value)), value), taking(dataclass(OLD))) is None
 
 
+@pytest.mark.parametrize("define", RECORDS.values(), ids=RECORDS)
+def test_a_job_of_the_same_code_is_not_searched(define, monkeypatch):
+    """The search takes a step of Python for each value, on the loop that all jobs of the worker share."""
+    searches = []
+    monkeypatch.setattr("octopii.jobs.payloads.find_unknown_field", lambda *args: searches.append(args))
+    record = define(NEW)
+    known = taking(list[record])
+    maybe_postpone_newer_job(job_for(known, [record(number=1, note=None)]), known)
+    assert not searches
+
+
+def test_the_check_of_an_ordinary_job_calls_no_post_init():
+    """It might block the worker's loop."""
+    calls = []
+    record = struct(OLD, namespace={"__post_init__": lambda _: calls.append(1)})
+    job = job_for(taking(dict), {"number": 1})
+    maybe_postpone_newer_job(job, taking(record))
+    assert not calls
+
+
 def test_a_type_that_cannot_be_encoded_is_left_to_the_attempt():
     """Its error must not end the worker."""
     assert maybe_postpone_newer_job(job_for(taking(int), 1), taking("Undefined")) is None
