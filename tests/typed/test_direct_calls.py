@@ -1,6 +1,7 @@
 """A direct call has the outcome that a caller of a node gets, or it warns."""
 
 import re
+from collections.abc import Sequence
 from dataclasses import dataclass
 from decimal import Decimal
 
@@ -120,6 +121,18 @@ def test_a_wrong_argument_warns_without_transactions():
         assert Plain().show("1") == "'1'"
 
 
+def test_a_default_that_a_cluster_converts_does_not_warn(recwarn):
+    """An empty tuple is the usual default of a sequence."""
+
+    class Plain(TypedStateMachine):
+        @query
+        def count(self, tags: Sequence[str] = ()) -> int:
+            return len(tags)
+
+    assert Plain().count() == 0
+    assert not recwarn.list
+
+
 @pytest.mark.parametrize("hint", [Page[int], Page[int] | None])
 def test_a_generic_model_needs_no_type_arguments(hint):
     """The annotation has them."""
@@ -139,6 +152,26 @@ def test_a_method_of_the_class_needs_an_instance():
     """`client.call(Base.note("a"))` is a likely mistake."""
     with pytest.raises(TypeError, match=r"note\(\) needs an instance"):
         Base.note("a")
+
+
+def test_a_command_works_only_above_other_decorators():
+    """Below one, a node would not find it, so a unit test must not pass."""
+
+    def logged(function):
+        return lambda self: function(self)
+
+    class Shop(TypedStateMachine):
+        @logged
+        @command
+        def hidden(self) -> None: ...
+
+        @command
+        @logged
+        def found(self) -> None: ...
+
+    assert Shop().found() == replicated(Shop.found)
+    with pytest.raises(TypeError, match="above other decorators"):
+        Shop().hidden()
 
 
 # --- use_enum_values --------------------------------------------------------------------------------------------------
@@ -210,6 +243,13 @@ def test_a_subclass_of_a_listed_error_keeps_its_class_and_arguments(kind, transa
     """The direct call does not warn, and leaves the error equal to a new one."""
     shop = raising(kind, 3, transactional=transactional)
     assert caught(shop().run) == caught(replicated, shop.run) == kind(3)
+
+
+@pytest.mark.parametrize("argument", [Status.PAID, ("row", 1)])
+def test_a_subclass_keeps_its_text_if_an_argument_arrives_changed(argument):
+    """Callers got this text before they got the class."""
+    error = caught(replicated, raising(Closed, argument).run)
+    assert (type(error), str(error)) == (Closed, str(argument))
 
 
 def test_a_subclass_waits_for_the_cluster_version():

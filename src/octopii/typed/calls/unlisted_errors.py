@@ -60,7 +60,10 @@ def decode_unlisted(error: CommandError, payload: bytes, listed: ErrorClasses) -
         names, arguments = msgspec.msgpack.decode(payload)
         kind = _find_class(names, listed)
         if kind.__qualname__ == names[0]:
-            return _codec(kind).decode(error, arguments)
+            copy = _codec(kind).decode(error, arguments)
+            if str(copy) != str(error):  # an argument without a declared type may arrive changed
+                copy.args = error.args
+            return copy
         return kind(*error.args) if takes_any_arguments(kind) else error
     except Exception:  # noqa: BLE001  (user code: if the class has changed, the text must do)
         return error
