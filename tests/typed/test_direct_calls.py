@@ -1,5 +1,6 @@
 """A direct call has the outcome that a caller of a node gets, or it warns."""
 
+import functools
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -12,6 +13,7 @@ from octopii import CommandError, TypedStateMachine, command, query
 from octopii.client.api.operations import typed_result
 from octopii.errors import MAX_ARGUMENTS_BYTES, QueueEmpty
 from octopii.http.problems import problem_from_error
+from octopii.machine_api.outbox import ACTIVE
 from octopii.replica.apply.results import command_error_result
 from octopii.state_machine import ClockDriver
 from octopii.typed.method import for_json
@@ -298,3 +300,25 @@ def test_an_error_that_loses_its_class_warns(kind, argument, listed, transaction
     with pytest.warns(RuntimeWarning, match=f"callers cannot catch {kind.__name__}"):
         assert type(caught(shop().run)) is kind
     assert not isinstance(caught(replicated, shop.run), ShopError)
+
+
+def test_a_class_decorator_that_wraps_every_callable_leaves_the_commands():
+    """It skipped them while they were not callable, and callers still need them."""
+    shop = returning(int, 1, decorator=command)
+    with pytest.warns(RuntimeWarning, match="Shop.run stays unwrapped"):
+        shop.run = functools.wraps(shop.run)(lambda self: 2)
+    assert replicated(shop.run) == shop().run() == 1
+
+
+def test_the_check_of_a_result_is_not_part_of_the_command():
+    """Or its copies could enqueue jobs, and calls from several threads would collide more often."""
+    outboxes = []
+
+    @dataclass
+    class Ticket:
+        def __post_init__(self):
+            outboxes.append(ACTIVE.outbox)
+
+    returning(Ticket, Ticket(), transactional=False, decorator=command)().run()
+    assert len(outboxes) > 1
+    assert all(outbox is None for outbox in outboxes)
