@@ -153,3 +153,8 @@ def test_migrate_state_needs_the_version_of_plain_values():
     """Only an instance knows its own."""
     with pytest.raises(TypeError, match="needs from_version"):
         migrate_state(load(TEXT + OLD)(), {})
+
+
+def test_the_member_for_a_name_works_in_every_form():
+    """The warning recommends it for the forms that cannot be detected."""
+    assert kept(TEXT, "Status[x] is Status.PAID and Status[x] in {Status.PAID}", before_switch=True) == ["PAID"]
