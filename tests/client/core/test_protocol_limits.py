@@ -99,7 +99,7 @@ def test_what_is_too_large_for_the_node_is_not_sent(
             continue
         assert isinstance(error, TooLarge)
         assert (error.size, error.limit) == (size, 1000)
-        assert str(error) == f"{what} the nodes' {name} = 1000"
+        assert str(error) == f"{what} the nodes' {name} = 1000; send the data in parts (see docs/data.md)"
     assert proposals(model)[-1].batch.commands == [bytes(500)]
     assert max(len(command) for request in proposals(model) for command in request.batch.commands) <= 1000
     assert small not in model.outcomes
