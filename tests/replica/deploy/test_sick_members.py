@@ -243,3 +243,15 @@ def test_a_deploy_continues_after_a_restart_of_the_standby_that_was_behind():
     start(cluster, 3, "b")
     cluster.world.run(5.0)
     assert order(cluster, 1) == "b1"
+
+
+@pytest.mark.slow
+def test_a_standby_that_is_behind_is_not_blamed_before_a_switch_is_due():
+    """The deploy waits for the next restart then."""
+    cluster = started()
+    assert restart(cluster, 3, "b")
+    cluster.nodes[3].slow_apply = 1e6
+    order(cluster, 1)
+    cluster.world.run(6.0)
+    switch = cluster.leader.replica.deploy.switch
+    assert (switch.behind, switch.problem) == ({3}, "")

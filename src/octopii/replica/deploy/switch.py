@@ -10,7 +10,16 @@ from octopii.base.advice import removal_advice
 from octopii.replica.apply.work import ApplyResult, CutWork
 from octopii.replica.cluster.group import ClusterGroup
 from octopii.replica.core.group import Core
-from octopii.replica.deploy.decision import Decision, Facts, GiveUp, HandOver, NoState, decide, next_program
+from octopii.replica.deploy.decision import (
+    Decision,
+    Facts,
+    GiveUp,
+    HandOver,
+    NoState,
+    decide,
+    majority_program,
+    next_program,
+)
 from octopii.replica.deploy.naming import Naming
 from octopii.replica.deploy.packages import ActivePackages
 from octopii.replica.deploy.phases import MIN_AHEAD_BYTES, Phase, PrecopyFacts, find_phase
@@ -255,8 +264,11 @@ class SwitchCoordinator:
         hanging = [peer for peer, timer in self._stuck_standbys(reports).items() if timer.is_hanging]
         if self._snapshots.snapshotter.hang_warning and self._standby_processes(reports):
             hanging.append(self._node.config.node_id)
-        if self.behind and not hanging:
-            return f"the deploy waits for node {min(self.behind)} to catch up with the log; check its host"
+        voters = frozenset(self._node.raft.conf_state.voters)
+        due = majority_program(reports, voters)
+        awaited = [peer for peer in self.behind & voters if reports[peer].program == due]
+        if awaited and due != self._standby.standing.active.name and not hanging:
+            return f"the deploy waits for node {min(awaited)} to catch up with the log; check its host"
         if not hanging:
             return ""
         return (
