@@ -195,20 +195,27 @@ def record_from_class(cls: Any, arguments: tuple[Any, ...] = ()) -> Record | Non
     return None
 
 
-def default_filler(classes: list[Any]) -> Callable[[Any], Any] | None:
+def default_filler(classes: list[Any], classes_in: Callable[[Any], list[Any]]) -> Callable[[Any], Any] | None:
     """Return what completes the dataclasses in a decoded value of these classes, in place; None if none needs it.
 
     If the data lacks a field whose default is a class attribute, msgspec does not set it, and later does not encode
     it. Equal records would then have different digests, depending on the program that wrote their snapshot.
     """
     defaults: dict[type, list[str]] = {}
-    fields: dict[type, tuple[str, ...]] = {}
+    hints: dict[type, dict[str, Any]] = {}
     for cls in classes:
         if isinstance(cls, type) and not issubclass(cls, dict | tuple) and (record := record_from_class(cls)):
-            fields[cls] = tuple(name for name, hint in record.hints.items() if hint not in (int, str, float, bool))
+            hints[cls] = record.hints
             if dataclasses.is_dataclass(cls) and cls.__dictoffset__:
                 own = [one for one in dataclasses.fields(cls) if not hasattr(one.default, "__get__")]
                 defaults[cls] = [one.name for one in own if getattr_static(cls, one.name, own) is one.default]
+    if not any(defaults.values()):
+        return None
+
+    def may_lack(cls: type, hint: Any) -> bool:
+        return hasattr(cls, "__parameters__") or any(defaults.get(one) or one is Any for one in classes_in(hint))
+
+    fields = {cls: [name for name, hint in own.items() if may_lack(cls, hint)] for cls, own in hints.items()}
 
     def fill(value: Any) -> Any:
         values, seen = [value], set()
@@ -229,4 +236,4 @@ def default_filler(classes: list[Any]) -> Callable[[Any], Any] | None:
                 values += each
         return value
 
-    return fill if any(defaults.values()) else None
+    return fill

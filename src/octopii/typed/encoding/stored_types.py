@@ -161,7 +161,7 @@ class Translator:
         classes = self.classes(hint)
         dumps = any(map(self._needs_dump, classes))
         if not dumps and not any(cls in self._sets or cls is Record or is_pydantic_dataclass(cls) for cls in classes):
-            return StoredType(hint, load=default_filler(classes) if self._sets else None)
+            return StoredType(hint, load=default_filler(classes, self.classes) if self._sets else None)
         stored = self._translate(split_hint(hint))
         return stored if dumps else stored._replace(dump=None)
 

@@ -1,20 +1,20 @@
 """Turns plain values that have been checked into nodes of the state."""
 
 import copy
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Container, Iterable, Iterator
 from functools import partial, reduce
-from itertools import repeat
+from itertools import chain, islice, repeat
 from operator import add, and_, attrgetter
 from typing import Any, Final
 
 from xxhash import xxh3_64_intdigest
 
-from octopii.typed.encoding.layouts import Layout, TupleLayout, find_layout
+from octopii.typed.encoding.layouts import Layout, ObjectLayout, TupleLayout, find_layout, is_computed
 from octopii.typed.encoding.sorted_sets import SCALARS
 from octopii.typed.fields.values import UNCHECKED, DeclaredType, plain_class
 from octopii.typed.tracking.compact import make_compact
 from octopii.typed.tracking.dicts import TrackedCounter, TrackedDefaultDict, TrackedDict, TrackedOrderedDict
-from octopii.typed.tracking.nodes import HASH_MASK, RECORDS, Node, Tracker, detach, encode, find_node, sum_hashes
+from octopii.typed.tracking.nodes import HASH_MASK, RECORDS, Node, Tracker, detach, encode, find_node, summarize
 from octopii.typed.tracking.pending import slots
 from octopii.typed.tracking.records import RecordNode, intercept_writes
 from octopii.typed.tracking.sequences import TrackedDeque, TrackedList
@@ -66,20 +66,66 @@ class Adoption:
         """
         node = CONTAINERS[plain_class(empty)]._wrap(empty)
         node._attach(self._tracker, declared_type, parent, key)
-        has_objects, total = declared_type.has_children and declared_type.item.get_values, 0
         try:
             for part in parts:
-                if has_objects:
-                    total += _restore_objects(part, declared_type.item, node)
-                elif declared_type.has_children:
-                    self._adopt_items(node, slots(part), part.__setitem__)
-                    self._adopt_children()
-                node._fill(part)
+                if declared_type.has_children:
+                    self._fill_containers([node], [part])
+                else:
+                    node._fill(part)
         except BaseException:
             detach([node], self._tracker)
             raise
-        node._hash = (total if has_objects else node._compute_hash()) & HASH_MASK
+        if not declared_type.has_children:
+            node._hash = node._compute_hash() & HASH_MASK
         return node
+
+    def _fill_containers(self, nodes: list[Any], parts: list[Any]) -> None:
+        """Add the mutable items of each decoded dict or list to its node. All nodes have one type."""
+        has_keys = nodes[0]._has_keys
+        lengths = list(map(len, parts))
+        keys = list(chain.from_iterable(parts)) if has_keys else repeat(None)
+        items = list(chain.from_iterable(map(dict.values, parts) if has_keys else parts))
+        parents = chain.from_iterable(map(repeat, nodes, lengths))
+        items, summaries = self._adopt_column(items, nodes[0]._type.item, parents, keys)
+        terms = _terms(keys, summaries)
+        rest: Iterator[Any] = zip(keys, items) if has_keys else iter(items)
+        for node, length in zip(nodes, lengths):
+            node._fill(dict(islice(rest, length)) if has_keys else islice(rest, length))
+            node._hash = sum(islice(terms, length), node._hash) & HASH_MASK
+
+    def _adopt_column(
+        self, values: list[Any], declared_type: DeclaredType, parents: Iterable[Node], keys: Iterable[Any]
+    ) -> tuple[list[Any], list[Any]]:
+        """Return the tracked forms of decoded values, and what stands for each in the hash of its parent.
+
+        This is most of the time of a restore. So it goes field by field, with few lines of Python for each object.
+        """
+        if not _is_uniform(values, declared_type):
+            values = list(map(self._wrap, values, repeat(declared_type), parents, keys))
+            self._adopt_children()
+            return values, list(map(summarize, values))
+        if declared_type.layout is None:
+            is_flat = declared_type.is_flat
+            nodes = list(map(CONTAINERS[declared_type.cls]._wrap, values if is_flat else repeat((), len(values))))
+            for node, parent, key in zip(nodes, parents, keys):
+                node._attach(self._tracker, declared_type, parent, key)
+                if is_flat and node:
+                    node._hash = node._compute_hash() & HASH_MASK
+            if not is_flat:
+                self._fill_containers(nodes, values)
+            return nodes, [node._hash for node in nodes]
+
+        terms = [_terms(repeat(name), map(attrgetter(name), values)) for name in declared_type.immutable_fields]
+        hashes = list(map(and_, reduce(partial(map, add), terms or [repeat(0, len(values))]), repeat(HASH_MASK)))
+        _give_nodes(zip(parents, keys, values, hashes), declared_type, self._tracker)
+        for name, field in declared_type.mutable_fields.items():
+            nodes = [RECORDS[id(value)] for value in values]
+            items, summaries = self._adopt_column(list(map(attrgetter(name), values)), field, nodes, repeat(name))
+            for node, item, term in zip(nodes, items, _terms(repeat(name), summaries)):
+                declared_type.layout.put(node._value, name, item)
+                node._hash = (node._hash + term) & HASH_MASK
+            hashes = [node._hash for node in nodes]
+        return values, hashes
 
     def overwrite(self, record: Any, value: Any) -> None:
         """Give a record of the state the contents of `value`, which nothing else may refer to."""
@@ -176,34 +222,38 @@ def _track_objects(slots: Iterable[tuple[Any, Any]], declared_type: DeclaredType
         if (node := find_node(value)) is not None:  # it has moved here
             node._type, node._parent, node._key = declared_type, parent, place
         else:
-            new.append(
-                (place, value, sum(map(xxh3_64_intdigest, map(encode, zip(names, get_values(value))))) & HASH_MASK)
-            )
-    _give_nodes(new, declared_type, parent)
+            terms = map(xxh3_64_intdigest, map(encode, zip(names, get_values(value))))  # `_terms`, without its call
+            new.append((parent, place, value, sum(terms) & HASH_MASK))
+    _give_nodes(new, declared_type, parent._tracker)
 
 
-def _restore_objects(part: Any, declared_type: DeclaredType, parent: Node) -> int:
-    """Do the same for a dict or list that has just been decoded. Returns the sum of its terms in the parent's hash.
-
-    This is most of the time of a restore. So it hashes field by field, without a line of Python for each object.
-    """
-    keys, values = (part, part.values()) if parent._has_keys else (repeat(None), part)
-    terms: list[Any] = [
-        map(xxh3_64_intdigest, map(encode, zip(repeat(name), map(attrgetter(name), values))))
-        for name in declared_type.immutable_fields
-    ]
-    hashes = list(map(and_, reduce(partial(map, add), terms), repeat(HASH_MASK)))
-    _give_nodes(zip(keys, values, hashes), declared_type, parent)
-    return sum_hashes(zip(keys, hashes))
+def _terms(keys: Iterable[Any], summaries: Iterable[Any]) -> Iterator[int]:
+    return map(xxh3_64_intdigest, map(encode, zip(keys, summaries)))
 
 
-def _give_nodes(objects: Iterable[tuple[Any, Any, int]], declared_type: Any, parent: Node) -> None:
-    layout, tracker = declared_type.layout, parent._tracker
+def _is_uniform(values: list[Any], declared_type: DeclaredType) -> bool:
+    """Whether the type tells all about decoded values. A default may have another class, or be shared."""
+    cls = declared_type.cls
+    if declared_type.get_values and declared_type.level == 1:
+        return True
+    if declared_type.is_recursive or declared_type.has_post_init or set(map(type, values)) != {cls}:
+        return False
+    if type(declared_type.layout) is not ObjectLayout:
+        return declared_type.layout is None and cls in (list, dict)
+    if declared_type.fields is None or cls.__getattribute__ is not object.__getattribute__:
+        return False
+    if any(map(is_computed, map(vars(cls).get, declared_type.fields))):  # a deprecated field of a model would warn
+        return False
+    return len(set(map(id, values))) == len(values) and not any(map(find_node, values))
+
+
+def _give_nodes(objects: Iterable[tuple[Node, Any, Any, int]], declared_type: Any, tracker: Tracker) -> None:
+    layout = declared_type.layout
     intercept_writes(layout)
     if declared_type.is_compact:
-        make_compact(objects, declared_type, parent)
+        make_compact(objects, declared_type, tracker)
         return
-    for key, value, own_hash in objects:
+    for parent, key, value, own_hash in objects:
         node = RECORDS[id(value)] = object.__new__(RecordNode)
         node._value, node._layout, node._hash = value, layout, own_hash
         node._tracker, node._change = tracker, None

@@ -15,7 +15,7 @@ from typing import Any, Final
 from xxhash import xxh3_64_intdigest
 
 from octopii.typed.fields.values import DeclaredType
-from octopii.typed.tracking.nodes import HASH_MASK, RECORDS, Node, encode
+from octopii.typed.tracking.nodes import HASH_MASK, RECORDS, Node, Tracker, encode
 from octopii.typed.tracking.records import GuardedDict, RecordNode, disguise
 
 MAX_REHASHED_BYTES = 1024
@@ -142,11 +142,11 @@ def compact_class(declared_type: DeclaredType) -> type[CompactNode]:
     return PairNode if declared_type.pair else WideCompactNode
 
 
-def make_compact(records: Iterable[tuple[Any, Any, int]], declared_type: DeclaredType, parent: Node) -> None:
-    """Give compact nodes to records that nothing else refers to. Each comes between its `_key` and its hash."""
+def make_compact(records: Iterable[tuple[Node, Any, Any, int]], declared_type: DeclaredType, tracker: Tracker) -> None:
+    """Give compact nodes to records that nothing else refers to. Each comes as parent, key, record and hash."""
     cls, count = compact_class(declared_type), 0
     new, fill, force, get_values = dict.__new__, dict.update, object.__setattr__, declared_type.get_values
-    for key, value, own_hash in records:
+    for parent, key, value, own_hash in records:
         node: Any = new(cls)
         fill(node, value.__dict__.items())  # pair by pair, which gives the smallest table
         node._value, node._type = value, declared_type
@@ -154,7 +154,7 @@ def make_compact(records: Iterable[tuple[Any, Any, int]], declared_type: Declare
         if cls is PairNode:
             node._first, node._second = get_values(value)
         else:
-            node._hash, node._tracker = own_hash, parent._tracker
+            node._hash, node._tracker = own_hash, tracker
         force(value, "__dict__", node)
         count += 1
-    parent._tracker.compact_records += count
+    tracker.compact_records += count
