@@ -104,6 +104,20 @@ def test_a_restore_causes_no_thaw(thaws):
     assert not thaws, len(decoded)
 
 
+@pytest.mark.parametrize(("items", "expected"), [(1000, 0), (110, 1)])
+def test_wide_records_cause_no_thaw_after_a_restore_that_adds_them(thaws, monkeypatch, items, expected):
+    """A restore that leaves the state about as large explains no new objects, so that garbage stays bounded."""
+    monkeypatch.setattr(collector, "count_items", lambda: 100)
+    own = slow_collector()
+    with monkeypatch.context() as patch:
+        patch.setattr(collector, "RESTORING", [None])
+        own.collect()
+    values = [object() for _ in range(3 * BASE_BLOCKS)]
+    monkeypatch.setattr(collector, "count_items", lambda: items)
+    own.collect()
+    assert len(thaws) == expected, len(values)
+
+
 def test_garbage_is_collected_during_a_migration_but_not_during_a_restore(thaws):
     """The user's method may create any amount of it, while nearly all objects of a restore stay alive."""
     own, found = slow_collector(), {}

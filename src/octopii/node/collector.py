@@ -53,7 +53,8 @@ class Collector:
 
     def __init__(self, timer: Callable[[], float] = time.thread_time) -> None:
         self._timer = timer
-        self._blocks, self._items = sys.getallocatedblocks(), count_items()  # when no garbage was frozen
+        self._blocks, self._items = sys.getallocatedblocks(), count_items()  # at the last thaw or large restore
+        self._has_seen_restore = False
 
     def run(self) -> NoReturn:
         """Collect whenever the process has worked for a while."""
@@ -66,8 +67,13 @@ class Collector:
     def collect(self) -> None:
         """Collect what is not frozen, or everything if that is due."""
         if RESTORING:  # nearly all new objects are alive, so a collection would only delay the restore
+            self._has_seen_restore = True
             gc.freeze()
             return
+        # Restored records may be of any width. The state must have grown, or repeated restores would hide all garbage.
+        if self._has_seen_restore and count_items() > GROWTH * self._items:
+            self._blocks, self._items = sys.getallocatedblocks(), count_items()
+        self._has_seen_restore = False
         began = self._timer()
         gc.collect()
         if self._timer() - began < FREEZE_SECONDS:
