@@ -56,6 +56,7 @@ ROWS = (
     "cluster_memory",
     "large_state",
     "deploy",
+    "orders",
     "observed_queries",
 )
 
