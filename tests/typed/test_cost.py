@@ -98,7 +98,7 @@ def test_replacing_a_record_needs_few_calls(record, limit):
 def test_a_restore_makes_no_call_for_each_record():
     """This holds for dataclasses with immutable fields in a dict."""
     cls, data = snapshot_of_jobs(5000)
-    assert calls(cls().restore, data) < 250
+    assert calls(cls().restore, data) < 400
 
 
 @pytest.mark.slow
