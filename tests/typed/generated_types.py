@@ -37,6 +37,7 @@ def saved(state_machine):
 def describe(state_machine):
     """Return the values, the snapshot and every node. No node may be tracked outside the tree."""
     tracker = state_machine._tracker
+    tracker.commit()
     tree = list(children(tracker.root))
     for node in tree:
         tree += children(node)

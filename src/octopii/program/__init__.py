@@ -23,7 +23,7 @@ from octopii.typed.call_marks import CHECKED, MARK_BYTES, REFUSED, plain_calls, 
 from octopii.typed.classes import describe_classes
 from octopii.typed.evolution.member_names import BEFORE_SWITCH, set_within
 from octopii.typed.local_errors import is_local_error, is_own_os_error
-from octopii.typed.machine import RESTORING
+from octopii.typed.machine import RESTORING, can_reuse_records
 from octopii.typed.tracking.state import count_items
 
 __all__ = [
@@ -38,6 +38,7 @@ __all__ = [
     "ProgramRecord",
     "RunningProgram",
     "call_name",
+    "can_reuse_records",
     "count_items",
     "describe_classes",
     "describe_needed_packages",

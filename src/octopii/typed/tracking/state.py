@@ -118,6 +118,8 @@ class TrackedState(Tracker):
         self._last_valid: list[tuple[Any, DeclaredType, Any]] = []
         self._savepoints: pending.Savepoints | None = None
         self._failure: Exception | None = None
+        self.places: dict[str, Any] | None = None
+        """By field, the `Places` of the records that the next restore may reuse; see typed/reuse.py."""
         weakref.finalize(state_machine, self.close).atexit = False
         _STATES[id(self)] = self
 
@@ -195,6 +197,7 @@ class TrackedState(Tracker):
         if environment.transactional is not self._in_effect:  # it is replaced, never changed
             self.is_transactional, self._in_effect = is_active(self.root.owner()), environment.transactional
         self.writes = {} if (sums := environment.writes.sums) is None else sums
+        self.places = None
         self.is_running = self.is_writable = True
         self.thread = get_ident()
         try:
@@ -265,6 +268,7 @@ class TrackedState(Tracker):
         """Run a function that must not change the state."""
         if self.journal and not self.is_running:
             self.commit()
+        self.places = None
         before = self.is_writable, self.thread
         self.is_writable, self.thread = False, get_ident()
         try:
@@ -338,6 +342,7 @@ class TrackedState(Tracker):
         if self.is_running and self.is_transactional:
             raise RuntimeError("a command of a transactional class cannot take a snapshot: call force_snapshot()")
         self.commit()
+        self.places = None
         frozen, values = FrozenTree(), self.root._value
         self.snapshots = [*(each for each in self.snapshots if each() is not None), weakref.ref(frozen)]
         self._update_views()
@@ -357,7 +362,12 @@ class TrackedState(Tracker):
         return Adoption(self).adopt_parts(empty, parts, self.root.types[name], self.root, name)
 
     def restore(self, values: dict[str, Any]) -> None:
-        """Replace all fields with decoded values, with `CheckedParts`, or with results of `adopt_parts`."""
+        """Replace all fields with decoded values, with `CheckedParts`, or with results of `adopt_parts`.
+
+        The fields that have `places` stay as they are.
+        """
+        for name in self.places or ():
+            values[name] = self.root._value.pop(name)
         self.close()
         self._clear_cached_properties()
         emptied = {name: value.empty for name, value in values.items() if type(value) is CheckedParts}

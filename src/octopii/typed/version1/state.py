@@ -38,6 +38,7 @@ class Version1State(ChangeTracker):
     """The state of one state machine."""
 
     is_version_1 = True
+    places: Any = None  # no record is reused under this version
 
     def __init__(self, state_machine: Any, fields: dict[str, StateField]) -> None:
         super().__init__()
