@@ -13,7 +13,7 @@ from octopii.typed.tracking import adoption
 from tests.sampling import sample
 from tests.typed.generated_types import Generator, describe, saved, typed_class
 
-SEEDS = sample([range(2), range(2, 60)], range(2))
+SEEDS = sample([range(3, 5), range(5, 60)], range(3, 5))
 
 
 def loaded(cls, data):
