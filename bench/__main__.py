@@ -34,6 +34,7 @@ ROWS = (
     "host_program",
     "sql_statements",
     "django_requests",
+    "sql_writers",
     "cluster_propose",
     "cluster_variants",
     "cluster_clients",

@@ -4,6 +4,7 @@ Standard input has a line of JSON with the database and the number of processes,
 the request, the processes that make it, and the seconds. Each measurement prints its requests per second.
 """
 
+import asyncio
 import itertools
 import json
 import multiprocessing
@@ -13,13 +14,20 @@ import sys
 import time
 from collections.abc import Callable
 from multiprocessing.connection import Connection
+from typing import Any
 
 import django
+import uvloop
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connection, models, transaction
 
+from octopii import Client, sql
+
 ACCOUNTS = 1000
+WRITERS = 16
+LOCK = "SELECT pg_advisory_xact_lock(1)"
+INSERT = "INSERT INTO bank_entry (account_id, amount, note, created) VALUES (1, 1, 'note', '2000-01-01')"
 
 _request_numbers = itertools.count()
 
@@ -58,14 +66,20 @@ def page(queries: int = 30) -> int:
     return 0
 
 
-def transfer() -> int:
+def transfer(*, takes_lock: bool = False) -> int:
     with transaction.atomic():
+        if takes_lock:
+            connection.connection.execute(LOCK)
         numbers = sorted(random.sample(range(1, ACCOUNTS + 1), 2))  # in this order, row locks cannot deadlock
         accounts = [Account.objects.select_for_update().get(pk=number) for number in numbers]
         for account, change in zip(accounts, (-1, 1), strict=True):
             account.balance += change
             account.save(update_fields=["balance"])
         return create()
+
+
+def transfer_in_turn() -> int:
+    return transfer(takes_lock=connection.vendor == "postgresql")
 
 
 def create_many() -> int:
@@ -82,9 +96,33 @@ def atomic_request() -> int:
 
 
 REQUESTS: dict[str, Callable[[], int]] = {
-    each.__name__: each for each in (create, page, transfer, create_many, atomic_request)
+    each.__name__: each for each in (create, page, transfer, transfer_in_turn, create_many, atomic_request)
 }
 """Each returns the number of entries that it has added."""
+
+
+async def _connect_writers() -> list[Any]:
+    if connection.vendor != "postgresql":
+        client = Client(DATABASE["NAME"])
+        return [sql.connect_async(client, transactions="locking", timeout=60) for _ in range(WRITERS)]
+    address = "postgresql://{USER}:{PASSWORD}@{HOST}:{PORT}/{NAME}?sslmode=disable".format_map(DATABASE)
+    return [await connection.Database.AsyncConnection.connect(address) for _ in range(WRITERS)]
+
+
+async def insert_together(writers: list[Any], until: float) -> list[int]:
+    """Run transactions of one INSERT on all connections, without Django. Returns a 1 for each transaction."""
+    # On both databases, the statement runs as soon as it has the lock, without another round trip.
+    statement = f"{LOCK}; {INSERT}" if connection.vendor == "postgresql" else INSERT
+    added: list[int] = []
+
+    async def repeat(db: Any) -> None:
+        while not added or time.monotonic() < until:
+            await db.execute(statement)
+            await db.commit()
+            added.append(1)
+
+    await asyncio.gather(*map(repeat, writers))
+    return added
 
 
 def _set_isolation_level(level: str) -> None:
@@ -105,8 +143,14 @@ def _serve(pipe: Connection) -> None:
     for _ in range(5):  # a client of Octopii opens its second connection after some queries
         page()
     pipe.send(None)
+    runner = asyncio.Runner(loop_factory=uvloop.new_event_loop)
+    writers: list[Any] = []
     while True:
         name, until = pipe.recv()
+        if name == "insert_together":
+            writers = writers or runner.run(_connect_writers())
+            pipe.send(runner.run(insert_together(writers, until)))
+            continue
         _set_isolation_level("read committed" if name == "atomic_request" else "serializable")
         added = [REQUESTS[name]()]
         while time.monotonic() < until:

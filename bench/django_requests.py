@@ -50,6 +50,11 @@ def _application(database: dict[str, Any]) -> Iterator[Callable[[str, int, float
 
 def rows(effort: Effort) -> Iterator[Row]:
     """One row for each kind of request, without and with delays."""
+    return compare("Django", REQUESTS, effort)
+
+
+def compare(heading: str, requests: dict[str, tuple[str, int]], effort: Effort) -> Iterator[Row]:
+    """Measure requests, which have the form of `REQUESTS`, on both databases."""
     with contextlib.ExitStack() as stack:
         conditions = stack.enter_context(delays.preloaded())
         address, _ = stack.enter_context(octopii_cluster.serving("--state-machine=octopii.django:DjangoSqlite"))
@@ -60,7 +65,7 @@ def rows(effort: Effort) -> Iterator[Row]:
         note = f"{note} {delays.note()}".strip()
         rates = {name: stack.enter_context(_application(database)) for name, database in databases.items()}
         for suffix in conditions:
-            for title, request in REQUESTS.items():
+            for title, request in requests.items():
                 contestants = {name: partial(rate, *request, SECONDS * effort.share) for name, rate in rates.items()}
                 figures = measure.take_turns(contestants, rounds=effort.rounds)
-                yield Row(title=f"Django: {title}{suffix}", unit="requests/s", figures=figures, note=note, digits=1)
+                yield Row(title=f"{heading}: {title}{suffix}", unit="requests/s", figures=figures, note=note, digits=1)
