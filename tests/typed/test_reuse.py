@@ -203,3 +203,25 @@ def test_a_standby_needs_less_than_one_and_a_half_times_its_state(tag):
         tracemalloc.stop()
     assert len(standby.orders) == 20_000
     assert peak < 1.5 * state
+
+
+@pytest.mark.parametrize("is_frozen", [False, True])
+def test_a_record_with_post_init_is_loaded_with_its_block(is_frozen):
+    """The hook runs twice if it changes the length of the block, so its result may depend on the other records."""
+
+    def double(price):
+        object.__setattr__(price, "cents", 2 * price.cents)
+
+    def classes(**body):
+        price = dataclasses.make_dataclass("Price", [("cents", int, 0)], namespace=body, frozen=is_frozen)
+        offer = dataclasses.make_dataclass("Offer", [("prices", list[price])])
+        return price, offer, typed_class(row=list[offer])
+
+    price, offer, old = classes()
+    *_, new = classes(__post_init__=double)
+    leader, standby, fresh = old(), new(), new()
+    for cents in (1, 100):
+        leader.row.append(offer([price(cents)]))
+        load_ahead(standby, saved(leader))
+    fresh.restore(saved(leader))
+    assert describe(standby) == describe(fresh)

@@ -43,6 +43,8 @@ def find_places(node: Any, declared_type: DeclaredType, blocks: list[Any]) -> Pl
     item = declared_type.item
     if declared_type.container not in (dict, list) or type(item.layout) is not ObjectLayout:
         return {}
+    if declared_type.is_rechecked or any(hasattr(each.cls, "__post_init__") for each in declared_type.records.values()):
+        return {}  # decoding may run the user's code, once or twice depending on the rest of the block
     loads_slowly = item.has_children or item.layout.bookkeeping  # for flat records, the hashes take too much memory
     has_plain_keys = not declared_type.key or declared_type.key.hint in (str, int, bytes, UUID)
     is_small = sum(len(block.payload) for block in blocks) < len(node) * MAX_MEAN_RECORD_BYTES
