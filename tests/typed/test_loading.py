@@ -70,3 +70,14 @@ def test_a_deprecated_field_is_loaded_without_a_warning(recwarn):
     recwarn.clear()
     loaded(type(writer), data)
     assert not recwarn.list
+
+
+def test_keys_that_have_become_equal_count_once_in_the_hash():
+    """They are in different blocks."""
+    old = dataclasses.make_dataclass("Key", [("name", str), ("note", str)], frozen=True)
+    ignored = dataclasses.field(compare=False)
+    new = dataclasses.make_dataclass("Key", [("name", str), ("note", str, ignored)], frozen=True)
+    writer = typed_class(rows=dict[old, list[int]])()
+    writer.rows = {old(name, str(at)): [at] for at, name in enumerate("abcda")}
+    reader = loaded(typed_class(rows=dict[new, list[int]]), saved(writer))
+    assert field_hashes(reader) == field_hashes(loaded(type(reader), saved(reader)))

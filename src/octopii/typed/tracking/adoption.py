@@ -66,8 +66,10 @@ class Adoption:
         """
         node = CONTAINERS[plain_class(empty)]._wrap(empty)
         node._attach(self._tracker, declared_type, parent, key)
+        count = 0
         try:
             for part in parts:
+                count += len(part)
                 if declared_type.has_children:
                     self._fill_containers([node], [part])
                 else:
@@ -75,7 +77,8 @@ class Adoption:
         except BaseException:
             detach([node], self._tracker)
             raise
-        if not declared_type.has_children:
+        # Keys of different parts may have become equal. Release 1.4 counts both terms only for flat records.
+        if not declared_type.has_children or (len(node) < count and not declared_type.item.get_values):
             node._hash = node._compute_hash() & HASH_MASK
         return node
 
