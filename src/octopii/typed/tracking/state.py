@@ -337,7 +337,7 @@ class TrackedState(Tracker):
 
     # --- snapshots --------------------------------------------------------------------------------------------------
 
-    def snapshot(self) -> Iterator[SnapshotBlock]:
+    def snapshot(self, cluster_version: int) -> Iterator[SnapshotBlock]:
         """Return the blocks of the state as it is now. Any thread may read them, while commands go on."""
         if self.is_running and self.is_transactional:
             raise RuntimeError("a command of a transactional class cannot take a snapshot: call force_snapshot()")
@@ -353,7 +353,7 @@ class TrackedState(Tracker):
             if declared_type.container is not None:
                 large = getattr(values[name], "_views", None)
                 frozen.preserve(values[name], None if large is None else large.view(values[name]))
-            blocks = iter_blocks(name, values[name], declared_type, frozen)
+            blocks = iter_blocks(name, values[name], declared_type, frozen, cluster_version)
             parts.append(list(blocks) if declared_type.untracked else blocks)
         return chain(*parts)
 

@@ -95,7 +95,7 @@ class Version1State(ChangeTracker):
         finally:
             self.is_writable = before
 
-    def snapshot(self) -> Iterator[SnapshotBlock]:
+    def snapshot(self, cluster_version: int) -> Iterator[SnapshotBlock]:
         """Return the blocks of the present state. Mutable items are encoded at once: `heapq` gets them uncopied."""
         self.canonicalize()
         parts: list[Iterable[SnapshotBlock]] = []
@@ -103,7 +103,7 @@ class Version1State(ChangeTracker):
             if name not in self._values:  # a class with its own snapshots may set it later
                 continue
             value = self._values[name] if self._types[name].container is None else shallow_copy(self._values[name])
-            blocks = iter_blocks(name, value, field.declared_type, FrozenTree())
+            blocks = iter_blocks(name, value, field.declared_type, FrozenTree(), cluster_version)
             parts.append(blocks if field.declared_type.is_flat else self.query(list, blocks))
         return chain(*parts)
 
