@@ -16,7 +16,7 @@ from octopii.sql.client import channel, sender
 from octopii.sql.client.turn import Turn
 from tests.node.cluster import TIMEOUT
 from tests.node.internals import node_driver
-from tests.sql.locking_connections import queue
+from tests.sql.locking_connections import increment, queue
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.integration
@@ -81,14 +81,6 @@ def at_next_statement(monkeypatch):
 
 def read(db):
     return db.execute("SELECT n FROM t").fetchone()[0]
-
-
-def increment(db):
-    """Return the number that the transaction has read."""
-    with db:
-        db.execute("BEGIN")
-        db.execute("UPDATE t SET n = ?", ((found := read(db)) + 1,))
-    return found
 
 
 @pytest.mark.parametrize("fault", FAULTS)

@@ -25,7 +25,7 @@ from octopii.client.api.calls import query_kind
 from octopii.client.api.locks import BlockingLock, default_holder
 from octopii.client.core.protocol import ClientProtocol
 from octopii.sql import messages
-from octopii.sql.client import turn
+from octopii.sql.client import channel, turn
 from octopii.sql.engine import database, reads
 from octopii.testing.cluster import LocalCluster
 from tests.cli.processes import invoke
@@ -343,7 +343,8 @@ def test_a_transaction_needs_one_call_for_each_statement_and_two_entries(
 
 
 def test_the_next_holder_waits_for_no_round_of_heartbeats(cluster, connect, calls, monkeypatch):
-    """It sends its first statement once, as a stale query."""
+    """After a wait with a subscription, it sends its first statement once, as a stale query."""
+    monkeypatch.setattr(channel, "NODE_WAIT_SECONDS", math.inf)
     monkeypatch.setattr(direct, "MIN_TIMEOUT_SECONDS", math.inf)
     holder, waiter = connect(), connect()
     holder.execute("INSERT INTO t (n) VALUES (0)")

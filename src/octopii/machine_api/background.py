@@ -11,6 +11,7 @@ query itself. So a subclass or a wrapper that knows nothing of this gets the sam
 import functools
 from abc import ABC, abstractmethod
 from collections.abc import Callable
+from dataclasses import dataclass
 from types import MethodType
 from typing import Any, Final, TypeAlias, TypeVar
 from weakref import WeakKeyDictionary
@@ -42,6 +43,26 @@ class BackgroundQuery(ABC):
     @abstractmethod
     def interrupt(self, reason: str) -> None:
         """Make `run` raise `QueryInterrupted` soon. Any thread may call this, at any time; it must not block."""
+
+
+@dataclass
+class LockWait(BackgroundQuery):
+    """A query that needs a lock. Its node may run it again when the attempt with this lease holds the lock.
+
+    The node is free to reply with `refusal` instead, at any time. The caller then has to wait for the lock itself.
+    """
+
+    kind: str
+    name: str
+    lease: int
+    refusal: bytes
+
+    def run(self, *, has_deadline: bool) -> bytes:
+        """Refuse, because waiting would hold a thread."""
+        return self.refusal
+
+    def interrupt(self, reason: str) -> None:
+        """There is nothing to stop."""
 
 
 BeginQuery: TypeAlias = Callable[[bytes], bytes | BackgroundQuery]
