@@ -70,11 +70,12 @@ def test_cancelled_statement_leaves_its_node(cluster, holder):
     assert len(queue(cluster)) == 1
 
 
-def test_writer_with_a_short_busy_timeout_does_not_wait_at_the_node(cluster, connect, holder):
-    """The node would keep it for too long."""
+@pytest.mark.parametrize("limits", [{"busy_timeout": 0.01}, {"busy_timeout": 0.5, "timeout": 60}])
+def test_writer_with_a_short_busy_timeout_does_not_wait_at_the_node(connect, holder, limits):
+    """The node would keep it for too long, or an outage would keep it for all of `timeout`."""
     with mock.patch.object(channel, "query_alone", side_effect=AssertionError):
         with pytest.raises(sql.OperationalError, match="database is locked"):
-            increment(connect(busy_timeout=0.01))
+            increment(connect(**limits))
 
 
 def test_writer_that_has_waited_long_subscribes_at_once(connect, holder, pool, subscribes, monkeypatch):
@@ -119,6 +120,23 @@ def test_writer_whose_lease_may_have_ended_asks_again(cluster, connect, holder, 
     monkeypatch.setattr(Turn, "is_lost", True)
     holder.commit()
     assert (found.result(), subscribes.called) == (1, True)
+
+
+def test_signal_handler_may_roll_back_a_statement_that_has_waited(cluster, connect, holder, pool, monkeypatch):
+    """The statement raises the same error as one that has not waited."""
+    db, send = connect(), channel.query_alone
+
+    async def send_and_roll_back(*arguments):
+        reply = await send(*arguments)
+        db.rollback()
+        return reply
+
+    monkeypatch.setattr(channel, "query_alone", send_and_roll_back)
+    deleted = pool.submit(db.execute, "DELETE FROM t")
+    wait_until(lambda: parked(cluster.leader))
+    holder.commit()
+    with pytest.raises(sql.OperationalError, match="signal handler"):
+        deleted.result()
 
 
 @pytest.mark.heavy
