@@ -15,7 +15,9 @@ def uses_gevent() -> bool:
 def unpatched(module: str, name: str) -> Any:
     """Return a function of an imported module as it was before gevent's patches."""
     monkey = sys.modules.get("gevent.monkey")
-    return monkey.get_original(module, name) if monkey else getattr(sys.modules[module], name)
+    if monkey is not None and monkey.is_module_patched(module):
+        return monkey.get_original(module, name)
+    return getattr(sys.modules[module], name)
 
 
 def start_daemon(run: Callable[[], None], name: str) -> None:
