@@ -88,7 +88,7 @@ def run_program(deployment, section):
     path = deployment.directory / "program.py"
     path.write_text(*blocks("data", section, "py"))
     with as_operator(deployment):
-        runpy.run_path(str(path))
+        runpy.run_path(str(path), run_name="__main__")
 
 
 def emails(deployment):
