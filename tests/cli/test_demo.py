@@ -32,6 +32,13 @@ def processes_of(directory: Path) -> list[str]:
     return found
 
 
+def echoed(lines):
+    """Yield lines, and print them for the report of a failure."""
+    for line in lines:
+        print(line, end="")
+        yield line
+
+
 def start(directory: Path, *arguments: str) -> "subprocess.Popen[str]":
     """Start the demo, with its directory inside this one."""
     return subprocess.Popen(
@@ -118,7 +125,7 @@ def test_a_cluster_that_is_kept_running_has_a_status_page(tmp_path: Path) -> Non
     demo = start(tmp_path, "--keep-running")
     assert demo.stdout is not None
     try:
-        lines = iter(demo.stdout.readline, "")
+        lines = echoed(demo.stdout)
         page = next(match[0] for line in lines if (match := re.search(r"http://127\.0\.0\.1:\d+/", line)))
         with urllib.request.urlopen(page, timeout=TIMEOUT_SECONDS) as response:
             assert response.status == 200
@@ -128,7 +135,7 @@ def test_a_cluster_that_is_kept_running_has_a_status_page(tmp_path: Path) -> Non
         assert any("orders acknowledged" in line for line in lines)
     finally:
         demo.send_signal(signal.SIGINT)
-        demo.communicate(timeout=TIMEOUT_SECONDS)
+        print(*demo.communicate(timeout=TIMEOUT_SECONDS))
     assert demo.returncode == 130
     assert processes_of(tmp_path) == []
 
