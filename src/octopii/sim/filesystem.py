@@ -18,18 +18,21 @@ Faults are set in `DiskFaults`: a hook before each operation, a capacity, and a 
 buffer of `File.map` is an operation too. The hook does not see writes with `struct.pack_into`, but a crash can lose
 them like any others.
 
-Not simulated: growing a file while it is mapped, the space of holes, and hard or symbolic links.
+Not simulated: growing a file while it is mapped, the space of holes, hard or symbolic links, and syncs of one file that
+overlap.
 """
 
 import errno
 import os
 import posixpath
 import random
+import threading
 from collections.abc import Callable, Sequence
 from typing import Any, Final, Literal, SupportsIndex, TypeAlias
 
 import msgspec
 
+from octopii.base.fork import call_after_fork
 from octopii.compat.names import add_old_names
 from octopii.walrus.filesystem import SECTOR_BYTES, Buffer, MappedBuffer
 
@@ -122,6 +125,21 @@ class DiskFaults:
 # --- files in memory -------------------------------------------------------------------------------------------------
 # ruff: noqa: D102  (the methods are documented in the protocols of octopii.walrus.filesystem)
 
+_mutex = threading.RLock()
+"""Keeps other threads from seeing half of an operation. Hooks run without it, because they may wait for other threads.
+
+All file systems share it, because an object that owns a lock cannot be copied or pickled.
+"""
+
+
+def _renew_mutex() -> None:
+    """Replace the mutex in a forked process, which lacks the thread that may have held it."""
+    global _mutex
+    _mutex = threading.RLock()
+
+
+call_after_fork(_renew_mutex)
+
 
 class _Image(bytearray):
     """A live image. While it is mapped, it reports writes to slices."""
@@ -172,7 +190,8 @@ class _Inode:
 
     def fail_sync(self) -> None:
         """Mark the sectors clean that a failed sync should have written."""
-        self.dropped.update((index, self.sector(index)) for index in self.dirty_sectors())
+        with _mutex:
+            self.dropped.update((index, self.sector(index)) for index in self.dirty_sectors())
 
     def evict(self, evicts: Callable[[int], bool]) -> None:
         """Reload the chosen clean sectors from the disk, which may not have their latest contents."""
@@ -229,10 +248,11 @@ class MemorySync:
     def finish(self) -> None:
         """Complete the sync."""
         inode = self._inode
-        inode.in_flight = [sync for sync in inode.in_flight if sync is not self]
-        inode.resize_durable(self.size)
-        for index, data in self.sectors:
-            inode.store_durable(index, data)
+        with _mutex:
+            inode.in_flight = [sync for sync in inode.in_flight if sync is not self]
+            inode.resize_durable(self.size)
+            for index, data in self.sectors:
+                inode.store_durable(index, data)
 
 
 class MemoryFile:
@@ -263,15 +283,16 @@ class MemoryFile:
             data = bytes(data)[: short.written]
             failure = OSError(short.error, os.strerror(short.error), self.path)
         end = position + len(data)
-        if end > len(inode.live):
-            room = system.room()
-            if end - len(inode.live) > room:
-                data = bytes(data)[: max(0, len(inode.live) + room - position)]
-                end = position + len(data)
-                failure = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), self.path)
-            inode.resize(max(end, len(inode.live)))
-        bytearray.__setitem__(inode.live, slice(position, end), data)
-        inode.written(position, end)
+        with _mutex:
+            if end > len(inode.live):
+                room = system.room()
+                if end - len(inode.live) > room:
+                    data = bytes(data)[: max(0, len(inode.live) + room - position)]
+                    end = position + len(data)
+                    failure = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), self.path)
+                inode.resize(max(end, len(inode.live)))
+            bytearray.__setitem__(inode.live, slice(position, end), data)
+            inode.written(position, end)
         if failure is not None:
             raise failure
 
@@ -281,12 +302,13 @@ class MemoryFile:
     def allocate(self, size: int) -> None:
         inode = self._open_inode(writing=True)
         self._system.begin_operation("allocate", self.path, size=size)
-        more = size - len(inode.live)
-        if more <= 0:
-            return
-        if more > self._system.room():
-            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), self.path)
-        inode.resize(size)
+        with _mutex:
+            more = size - len(inode.live)
+            if more <= 0:
+                return
+            if more > self._system.room():
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), self.path)
+            inode.resize(size)
 
     def release(self, position: int, size: int) -> bool:
         inode = self._open_inode(writing=True)
@@ -308,7 +330,8 @@ class MemoryFile:
     def truncate(self, size: int) -> None:
         inode = self._open_inode(writing=True)
         self._system.begin_operation("truncate", self.path, size=size)
-        inode.resize(size)
+        with _mutex:
+            inode.resize(size)
 
     def map(self, size: int) -> MappedBuffer:
         inode = self._open_inode()
@@ -345,13 +368,15 @@ class MemoryFile:
         except OSError:
             inode.fail_sync()
             raise
-        sectors = [(index, inode.sector(index)) for index in inode.dirty_sectors()]
-        if inode.dropped:
-            sectors = [(index, data) for index, data in sectors if inode.dropped.get(index) != data]
+        with _mutex:
+            sectors = [(index, inode.sector(index)) for index in inode.dirty_sectors()]
+            if inode.dropped:
+                sectors = [(index, data) for index, data in sectors if inode.dropped.get(index) != data]
         if self._system.faults.slow_sync is not None:
             self._system.faults.slow_sync(self.path, SECTOR_BYTES * len(sectors))
-        sync = MemorySync(inode, len(inode.live), sectors)
-        inode.in_flight.append(sync)
+        with _mutex:
+            sync = MemorySync(inode, len(inode.live), sectors)
+            inode.in_flight.append(sync)
         return sync
 
     def close(self) -> None:
@@ -486,9 +511,11 @@ class MemoryFileSystem:
     def sync_directory(self, path: str) -> None:
         path = self._existing_directory(path)
         self.begin_operation("sync_directory", path)
-        self._pending = [change for change in self._pending if change.directory != path]
-        kept = {name: inode for name, inode in self._durable_names.items() if _directory(name) != path}
-        self._durable_names = kept | {name: inode for name, inode in self._names.items() if _directory(name) == path}
+        with _mutex:
+            self._pending = [change for change in self._pending if change.directory != path]
+            kept = {name: inode for name, inode in self._durable_names.items() if _directory(name) != path}
+            synced = {name: inode for name, inode in self._names.items() if _directory(name) == path}
+            self._durable_names = kept | synced
 
     def lock(self, path: str) -> MemoryLock:
         path = _absolute(path)
@@ -511,32 +538,35 @@ class MemoryFileSystem:
             changes.append(change)
             return False
 
-        self._write_back(note)
-        for number, pending in enumerate(self._pending):
-            changes.append(Unsynced("name", pending.name, number))
+        with _mutex:
+            self._write_back(note)
+            for number, pending in enumerate(self._pending):
+                changes.append(Unsynced("name", pending.name, number))
         return changes
 
     def write_back(self, survives: Survives) -> None:
         """Make the chosen sectors and sizes durable without a sync, as a disk may do at any time."""
-        self._write_back(survives)
+        with _mutex:
+            self._write_back(survives)
 
     def crash(self, survives: Survives) -> None:
         """Lose power. Only the unsynced changes that `survives` chooses remain. Open files and locks are gone."""
-        self._write_back(survives)
-        for number, change in enumerate(self._pending):
-            if survives(Unsynced("name", change.name, number)):
-                change.apply(self._durable_names)
-        self._pending = []
-        self.incarnation = object()
-        self.locked = set()
-        fresh: dict[int, _Inode] = {}
-        for inode in self._durable_names.values():
-            if id(inode) not in fresh:
-                fresh[id(inode)] = reborn = _Inode()
-                reborn.live[:] = inode.durable
-                reborn.durable[:] = inode.durable  # a copy, as a sync of an old handle may still finish
-        self._durable_names = {name: fresh[id(inode)] for name, inode in self._durable_names.items()}
-        self._names = dict(self._durable_names)
+        with _mutex:
+            self._write_back(survives)
+            for number, change in enumerate(self._pending):
+                if survives(Unsynced("name", change.name, number)):
+                    change.apply(self._durable_names)
+            self._pending = []
+            self.incarnation = object()
+            self.locked = set()
+            fresh: dict[int, _Inode] = {}
+            for inode in self._durable_names.values():
+                if id(inode) not in fresh:
+                    fresh[id(inode)] = reborn = _Inode()
+                    reborn.live[:] = inode.durable
+                    reborn.durable[:] = inode.durable  # a copy, as a sync of an old handle may still finish
+            self._durable_names = {name: fresh[id(inode)] for name, inode in self._durable_names.items()}
+            self._names = dict(self._durable_names)
 
     def end_process(self, evicts: Survives = survive_none) -> None:
         """Kill the program, while the host keeps running. Open files and locks are gone, but no data.
@@ -545,17 +575,17 @@ class MemoryFileSystem:
         are sectors that a failed sync marked clean, which the kernel may drop at any time. For those that `evicts`
         chooses, the next program reads the contents of the disk.
         """
-        self.incarnation = object()
-        self.locked = set()
-        for name, inode in self._names.items():
-            inode.evict(lambda index, name=name: evicts(Unsynced("sector", name, index)))  # type: ignore[misc]
-            inode.pins = []
-            inode.live = _Image(inode.live)  # a copy, as an old mapping may still exist
+        with _mutex:
+            self.incarnation = object()
+            self.locked = set()
+            for name, inode in self._names.items():
+                inode.evict(lambda index, name=name: evicts(Unsynced("sector", name, index)))  # type: ignore[misc]
+                inode.pins = []
+                inode.live = _Image(inode.live)  # a copy, as an old mapping may still exist
 
     def clone(self) -> "MemoryFileSystem":
         """Return a copy of both images and the pending names, without open files, locks and faults."""
         twin = MemoryFileSystem()
-        twin._directories = set(self._directories)
         copies: dict[int, _Inode] = {}
 
         def copy(inode: _Inode) -> _Inode:
@@ -563,12 +593,14 @@ class MemoryFileSystem:
                 copies[id(inode)] = inode.clone()
             return copies[id(inode)]
 
-        twin._names = {name: copy(inode) for name, inode in self._names.items()}
-        twin._durable_names = {name: copy(inode) for name, inode in self._durable_names.items()}
-        twin._pending = [
-            _NameChange(change.directory, change.name, copy(change.inode) if change.inode else None, change.old)
-            for change in self._pending
-        ]
+        with _mutex:
+            twin._directories = set(self._directories)
+            twin._names = {name: copy(inode) for name, inode in self._names.items()}
+            twin._durable_names = {name: copy(inode) for name, inode in self._durable_names.items()}
+            twin._pending = [
+                _NameChange(change.directory, change.name, copy(change.inode) if change.inode else None, change.old)
+                for change in self._pending
+            ]
         return twin
 
     def after_crash(self, survives: Survives) -> "MemoryFileSystem":
@@ -636,8 +668,9 @@ class MemoryFileSystem:
                     inode.store_durable(index, inode.sector(index))
 
     def _change_names(self, change: _NameChange) -> None:
-        change.apply(self._names)
-        self._pending.append(change)
+        with _mutex:
+            change.apply(self._names)
+            self._pending.append(change)
 
     def _existing_inode(self, path: str) -> _Inode:
         inode = self._names.get(path)
