@@ -1,9 +1,10 @@
 """Sixteen writers and four readers share topics: no entry is lost, repeated, out of order, or visible too early."""
 
+import queue
 import threading
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 import pytest
@@ -17,24 +18,29 @@ READERS = 4
 TOPICS = ("a", "b", "ü")
 
 
-def _run_all(tasks: list[Callable[[], None]]) -> None:
-    """Run each task on its own thread, and raise the first error."""
-    errors: list[BaseException] = []
+def _run_all(writers: Sequence["Writer"], readers: Sequence["Reader"] = ()) -> None:
+    """Run each on its own thread. Raise the first error at once, as readers would wait for a failed writer for ever."""
+    outcomes: queue.SimpleQueue[BaseException | None] = queue.SimpleQueue()
 
     def run(task: Callable[[], None]) -> None:
         try:
             task()
         except BaseException as error:  # noqa: BLE001 - handed to the caller below
-            errors.append(error)
+            outcomes.put(error)
+        else:
+            outcomes.put(None)
 
-    threads = [threading.Thread(target=run, args=(task,), daemon=True) for task in tasks]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join(60)
-        assert not thread.is_alive(), "a thread hangs"
-    if errors:
-        raise errors[0]
+    tasks = [each.run for each in (*writers, *readers)]
+    for task in tasks:
+        threading.Thread(target=run, args=(task,), daemon=True).start()
+    try:
+        for _ in tasks:
+            # If a thread hangs, pytest's time limit ends this wait, and prints the stacks of all threads.
+            if (error := outcomes.get()) is not None:
+                raise error
+    finally:
+        for reader in readers:
+            reader.is_stopped = True
 
 
 class Writer:
@@ -74,10 +80,11 @@ class Reader:
         self.log = log
         self.cursor = name
         self.total = total
+        self.is_stopped = False
         self.seen: dict[str, list[Entry]] = {topic: [] for topic in TOPICS}
 
     def run(self) -> None:
-        while (before := sum(map(len, self.seen.values()))) < self.total:
+        while (before := sum(map(len, self.seen.values()))) < self.total and not self.is_stopped:
             for topic in TOPICS:
                 if self.cursor == "reader-0":
                     entry = self.log.read_next(topic, True, cursor=self.cursor)
@@ -110,7 +117,7 @@ def test_writers_and_readers(tmp_path: Path, schedule: FsyncSchedule, steps: int
     all_writers = [Writer(log, number, steps=steps) for number in range(WRITERS)]
     total = WRITERS * sum(5 if step % 4 == 3 else 1 for step in range(steps))
     all_readers = [Reader(log, f"reader-{number}", total=total) for number in range(READERS)]
-    _run_all([*(writer.run for writer in all_writers), *(reader.run for reader in all_readers)])
+    _run_all(all_writers, all_readers)
     given: dict[tuple[str, int], bytes] = {}
     for writer in all_writers:
         assert not given.keys() & writer.given.keys()
@@ -153,7 +160,7 @@ def test_no_reader_sees_what_a_crash_takes_back() -> None:
             moments.append((seen, system.after_crash(survive_none)))
 
     system.faults.before = note_moment
-    _run_all([*(writer.run for writer in all_writers), *(reader.run for reader in all_readers)])
+    _run_all(all_writers, all_readers)
     system.faults.before = None
     assert len(moments) > 10
     assert any(total / 4 < sum(seen.values()) < total for seen, _ in moments)
@@ -185,7 +192,7 @@ def test_writers_share_a_sync() -> None:
 
     system.faults.before = count_syncs
     all_writers = [Writer(log, number, steps=8) for number in range(WRITERS)]
-    _run_all([writer.run for writer in all_writers])
+    _run_all(all_writers)
     system.faults.before = None
     log.close()
     assert syncs < WRITERS * 8 / 3
