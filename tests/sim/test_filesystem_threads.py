@@ -33,13 +33,19 @@ def _create(system):
     system.open("/c", create=True)
 
 
+def _extend_and_sync(system):
+    file = system.open("/a")
+    file.write_at(b"longer", 0)
+    file.datasync()
+
+
 def _sync_both(system):
     system.open("/a").datasync()
     system.open("/b").datasync()
 
 
 def _interleave(first, second, *, step):
-    """Call `first`, with `second` on a thread from this step on. Return its result, and whether it has the step."""
+    """Call `first`, with `second` on a thread from this step on. Return its result, and whether it got there."""
     steps = itertools.count()
     started = []
     with ThreadPoolExecutor(1) as pool:
@@ -82,6 +88,7 @@ RACES = {
     "end_process, create": (MemoryFileSystem.end_process, _create),
     "crash, create": (lambda system: system.crash(survive_all), _create),
     "sync_directory, create": (lambda system: system.sync_directory("/"), _create),
+    "datasync, datasync": (lambda system: system.open("/a").datasync(), _extend_and_sync),
     "write, write": (
         lambda system: system.open("/a").write_at(b"near", 10),
         lambda system: system.open("/a").write_at(b"far", 20),
@@ -107,7 +114,7 @@ def test_concurrent_calls_act_as_if_one_came_first(first, second):
 
 
 def test_a_clone_has_no_sync_without_the_earlier_ones():
-    """A clone shows all files at one moment, or it would be a state that no crash can leave."""
+    """A clone shows the synced data of all files at one moment, or it would be a state that no crash can leave."""
     for _, twin in _interleavings(MemoryFileSystem.clone, _sync_both):
         assert _files(twin.after_crash(survive_none)) != {"a": b"", "b": b"old"}
 
@@ -120,7 +127,7 @@ def test_a_forked_process_can_use_a_file_system_that_a_thread_was_using():
 
     def linger(_change):
         is_inside.set()
-        return has_forked.wait(0.02)
+        return has_forked.wait(20)
 
     with ThreadPoolExecutor(1) as pool:
         pool.submit(system.write_back, linger)
@@ -134,3 +141,19 @@ def test_a_forked_process_can_use_a_file_system_that_a_thread_was_using():
                 os._exit(1)
         has_forked.set()
     assert os.waitpid(child, 0)[1] == 0
+
+
+@pytest.mark.parametrize("order", [(0, 1), (1, 0)])
+@pytest.mark.parametrize("latest", [b"longer", b"old"])
+def test_overlapping_syncs_keep_what_the_later_one_has_seen(order, latest):
+    """It does not matter which of them finishes first, or that the disk had the same bytes before."""
+    system = _new_system()
+    file = system.open("/a")
+    file.datasync()
+    syncs = []
+    for data in (b"new", latest):
+        file.write_at(data, 0)
+        syncs.append(file.begin_datasync())
+    for index in order:
+        syncs[index].finish()
+    assert system.after_crash(survive_none).contents("/a") == latest

@@ -18,8 +18,7 @@ Faults are set in `DiskFaults`: a hook before each operation, a capacity, and a 
 buffer of `File.map` is an operation too. The hook does not see writes with `struct.pack_into`, but a crash can lose
 them like any others.
 
-Not simulated: growing a file while it is mapped, the space of holes, hard or symbolic links, and syncs of one file that
-overlap.
+Not simulated: growing a file while it is mapped, the space of holes, and hard or symbolic links.
 """
 
 import errno
@@ -74,7 +73,7 @@ class Unsynced(msgspec.Struct, frozen=True):
 
 
 Survives: TypeAlias = Callable[[Unsynced], bool]
-"""Decides whether an unsynced change survives a crash."""
+"""Decides whether an unsynced change survives a crash. It runs under a lock, so it must not wait for other threads."""
 
 
 class PowerLoss(BaseException):
@@ -126,8 +125,9 @@ class DiskFaults:
 # ruff: noqa: D102  (the methods are documented in the protocols of octopii.walrus.filesystem)
 
 _mutex = threading.RLock()
-"""Keeps other threads from seeing half of an operation. Hooks run without it, because they may wait for other threads.
+"""Keeps other threads from seeing half of an operation.
 
+The hooks of `DiskFaults` run without it, because they may wait for other threads. Stores to a mapping bypass it.
 All file systems share it, because an object that owns a lock cannot be copied or pickled.
 """
 
@@ -246,13 +246,14 @@ class MemorySync:
         self.sectors: list[tuple[int, bytes]] = sectors
 
     def finish(self) -> None:
-        """Complete the sync."""
+        """Complete the sync, and first all earlier ones of the file, which must not overwrite it later."""
         inode = self._inode
         with _mutex:
-            inode.in_flight = [sync for sync in inode.in_flight if sync is not self]
-            inode.resize_durable(self.size)
-            for index, data in self.sectors:
-                inode.store_durable(index, data)
+            while self in inode.in_flight:
+                sync = inode.in_flight.pop(0)
+                inode.resize_durable(sync.size)
+                for index, data in sync.sectors:
+                    inode.store_durable(index, data)
 
 
 class MemoryFile:
@@ -313,8 +314,9 @@ class MemoryFile:
     def release(self, position: int, size: int) -> bool:
         inode = self._open_inode(writing=True)
         self._system.begin_operation("release", self.path, position=position, size=size)
-        bytearray.__setitem__(inode.live, slice(position, position + size), bytes(size))
-        inode.written(position, position + size)
+        with _mutex:
+            bytearray.__setitem__(inode.live, slice(position, position + size), bytes(size))
+            inode.written(position, position + size)
         return True
 
     def reserve(self, position: int, size: int) -> None:
@@ -369,14 +371,15 @@ class MemoryFile:
             inode.fail_sync()
             raise
         with _mutex:
-            sectors = [(index, inode.sector(index)) for index in inode.dirty_sectors()]
+            # A sector that equals the disk is still dirty if an earlier sync is about to overwrite it.
+            in_flight = {index for earlier in inode.in_flight for index, _ in earlier.sectors}
+            sectors = [(index, inode.sector(index)) for index in sorted(in_flight.union(inode.dirty_sectors()))]
             if inode.dropped:
                 sectors = [(index, data) for index, data in sectors if inode.dropped.get(index) != data]
-        if self._system.faults.slow_sync is not None:
-            self._system.faults.slow_sync(self.path, SECTOR_BYTES * len(sectors))
-        with _mutex:
             sync = MemorySync(inode, len(inode.live), sectors)
             inode.in_flight.append(sync)
+        if self._system.faults.slow_sync is not None:
+            self._system.faults.slow_sync(self.path, SECTOR_BYTES * len(sectors))
         return sync
 
     def close(self) -> None:
