@@ -267,7 +267,8 @@ def test_transactions_count_once_when_leaders_are_killed(octopii_cluster: StartC
                 cluster.restart(cluster.kill_leader())
         finally:
             is_over.set()
-    expected = [(sum(future.result() for future in futures[row::rows]),) for row in range(rows)]
+            commits = [future.result() for future in futures]  # a thread's error explains a failed wait
+    expected = [(sum(commits[row::rows]),) for row in range(rows)]
     for node in cluster.nodes.values():
         assert sql.connect(node, timeout=60).execute("SELECT runs FROM job ORDER BY id").fetchall() == expected
 

@@ -273,7 +273,7 @@ def test_no_transaction_fails_when_leaders_are_killed(octopii_cluster, kills):
                     cluster.restart(cluster.kill_leader())
         finally:
             is_over.set()
-    commits = sum(future.result() for future in futures)
+            commits = sum(future.result() for future in futures)  # a thread's error explains a failed wait
     for node in cluster.nodes.values():
         assert sql.connect(node, autocommit=True, timeout=60).execute("SELECT n FROM t").fetchall() == [(commits,)]
 

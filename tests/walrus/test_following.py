@@ -71,8 +71,8 @@ def test_a_follower_ends_with_the_log(log: Walrus) -> None:
     entries = log.follow("t")
 
     def append_and_close() -> None:
-        log.append("t", b"1")
-        log.close()
+        with log:
+            log.append("t", b"1")
 
     with pytest.raises(LogClosed):  # noqa: PT012  (the loop is the statement)
         for entry in entries:

@@ -191,9 +191,9 @@ def test_close_waits_for_writers() -> None:
     threads = [threading.Thread(target=write, args=(name,), daemon=True) for name in range(4)]
     for thread in threads:
         thread.start()
-    for _ in range(40):
-        assert started.acquire(timeout=20)
-    log.close()
+    with log:
+        for _ in range(40):
+            assert started.acquire(timeout=20)
     for thread in threads:
         thread.join(20)
         assert not thread.is_alive()
