@@ -144,16 +144,27 @@ def test_a_forked_process_can_use_a_file_system_that_a_thread_was_using():
 
 
 @pytest.mark.parametrize("order", [(0, 1), (1, 0)])
-@pytest.mark.parametrize("latest", [b"longer", b"old"])
-def test_overlapping_syncs_keep_what_the_later_one_has_seen(order, latest):
+@pytest.mark.parametrize("earlier", [b"", b"new"])
+@pytest.mark.parametrize("latest", [b"", b"longer", b"old"])
+def test_overlapping_syncs_keep_what_the_later_one_has_seen(order, earlier, latest):
     """It does not matter which of them finishes first, or that the disk had the same bytes before."""
     system = _new_system()
     file = system.open("/a")
     file.datasync()
     syncs = []
-    for data in (b"new", latest):
+    for data in (earlier, latest):
+        file.truncate(0)
         file.write_at(data, 0)
         syncs.append(file.begin_datasync())
     for index in order:
         syncs[index].finish()
     assert system.after_crash(survive_none).contents("/a") == latest
+
+
+def test_a_sync_that_failed_in_flight_is_not_completed_by_the_next():
+    """Its sectors count as clean, as after any failed sync."""
+    system = _new_system()
+    system.open("/a").begin_datasync()
+    twin = system.after_failed_sync("/a")
+    twin.open("/a").datasync()
+    assert twin.after_crash(survive_none).contents("/a") == bytes(3)

@@ -246,14 +246,15 @@ class MemorySync:
         self.sectors: list[tuple[int, bytes]] = sectors
 
     def finish(self) -> None:
-        """Complete the sync, and first all earlier ones of the file, which must not overwrite it later."""
+        """Complete the sync. It replaces all earlier ones of the file, which must not overwrite it later."""
         inode = self._inode
         with _mutex:
-            while self in inode.in_flight:
-                sync = inode.in_flight.pop(0)
-                inode.resize_durable(sync.size)
-                for index, data in sync.sectors:
-                    inode.store_durable(index, data)
+            if self not in inode.in_flight:
+                return
+            del inode.in_flight[: inode.in_flight.index(self) + 1]
+            inode.resize_durable(self.size)
+            for index, data in self.sectors:
+                inode.store_durable(index, data)
 
 
 class MemoryFile:
@@ -371,9 +372,9 @@ class MemoryFile:
             inode.fail_sync()
             raise
         with _mutex:
-            # A sector that equals the disk is still dirty if an earlier sync is about to overwrite it.
-            in_flight = {index for earlier in inode.in_flight for index, _ in earlier.sectors}
-            sectors = [(index, inode.sector(index)) for index in sorted(in_flight.union(inode.dirty_sectors()))]
+            # An earlier sync may still overwrite or cut off a sector that equals the disk now.
+            dirty = range(-(-len(inode.live) // SECTOR_BYTES)) if inode.in_flight else inode.dirty_sectors()
+            sectors = [(index, inode.sector(index)) for index in dirty]
             if inode.dropped:
                 sectors = [(index, data) for index, data in sectors if inode.dropped.get(index) != data]
             sync = MemorySync(inode, len(inode.live), sectors)
