@@ -29,7 +29,7 @@ from octopii.sql.client import channel, turn
 from octopii.sql.engine import database, reads
 from octopii.testing.cluster import LocalCluster
 from tests.cli.processes import invoke
-from tests.sql.locking_connections import cluster, connect, queue, rows
+from tests.sql.locking_connections import cluster, connect, increment, queue, rows
 from tests.sql.long_queries import numbers
 from tests.waiting import wait_until
 
@@ -251,19 +251,17 @@ def test_no_transaction_fails_when_leaders_are_killed(octopii_cluster, kills):
     sql.connect(cluster.client, autocommit=True).executescript("CREATE TABLE t (n); INSERT INTO t VALUES (0)")
     committed, is_over = threading.Semaphore(0), threading.Event()
 
-    def increment():
+    def write():
         commits = 0
         with closing(sql.connect([*cluster.addresses.values()], transactions="locking", timeout=60)) as db:
             while not is_over.is_set():
-                with db:
-                    db.execute("BEGIN")
-                    db.execute("UPDATE t SET n = ?", (next(db.execute("SELECT n FROM t"))[0] + 1,))
+                increment(db)
                 commits += 1
                 committed.release()
         return commits
 
     with ThreadPoolExecutor(4) as pool:
-        futures = [pool.submit(increment) for _ in range(4)]
+        futures = [pool.submit(write) for _ in range(4)]
         try:
             for kill in range(kills + 1):
                 while committed.acquire(blocking=False):

@@ -13,6 +13,7 @@ import pydantic
 
 from octopii import TypedStateMachine
 from octopii.typed.tracking.nodes import RECORDS, children
+from tests.typed.edits import written
 
 SCALARS = {
     int: int,
@@ -29,11 +30,6 @@ def typed_class(**fields):
     return type(TypedStateMachine)("Generated", (TypedStateMachine,), {"__annotations__": fields})
 
 
-def saved(state_machine):
-    """Return a snapshot."""
-    return memoryview(b"".join(state_machine.snapshot()()))
-
-
 def describe(state_machine):
     """Return the values, the snapshot and every node. No node may be tracked outside the tree."""
     tracker = state_machine._tracker
@@ -45,7 +41,7 @@ def describe(state_machine):
     assert {id(node) for node in list(RECORDS.values()) if node._tracker is tracker} <= set(map(id, tree))
     assert tracker.compact_records == sum(node._is_compact for node in tree)
     nodes = [(type(node), node._type.hint, node._key, node._hash) for node in tree]
-    return repr(tracker.root._value), bytes(saved(state_machine)), nodes
+    return repr(tracker.root._value), bytes(written(state_machine)), nodes
 
 
 class Generator:

@@ -11,7 +11,8 @@ from octopii.typed.encoding import records, stored_types
 from octopii.typed.machine import field_hashes
 from octopii.typed.tracking import adoption
 from tests.sampling import sample
-from tests.typed.generated_types import Generator, describe, saved, typed_class
+from tests.typed.edits import written
+from tests.typed.generated_types import Generator, describe, typed_class
 
 SEEDS = sample([range(3, 5), range(5, 60)], range(3, 5))
 
@@ -29,9 +30,9 @@ def test_both_ways_of_loading_give_the_same_nodes(seeds):
         types = Generator(seed)
         writer = types.fill(types.cls(), 6)
         cls = Generator(seed, adds_field=True).cls if seed % 2 else types.cls
-        fast = loaded(cls, saved(writer))
+        fast = loaded(cls, written(writer))
         with mock.patch.object(adoption, "_is_uniform", return_value=False):
-            general = loaded(cls, saved(writer))
+            general = loaded(cls, written(writer))
         assert describe(fast) == describe(general), seed
         assert seed % 2 or field_hashes(fast) == field_hashes(writer), seed
 
@@ -45,10 +46,10 @@ def test_defaults_are_filled_as_if_every_field_were_visited(seeds):
 
     for seed in seeds:
         types = Generator(seed)
-        data = saved(types.fill(types.cls(), 2))
+        data = written(types.fill(types.cls(), 2))
         with mock.patch.object(stored_types, "default_filler", visiting_all):
-            expected = saved(loaded(Generator(seed, adds_field=True).cls, data))
-        assert saved(loaded(Generator(seed, adds_field=True).cls, data)) == expected, seed
+            expected = written(loaded(Generator(seed, adds_field=True).cls, data))
+        assert written(loaded(Generator(seed, adds_field=True).cls, data)) == expected, seed
 
 
 def test_a_shared_default_is_copied_for_each_record():
@@ -57,7 +58,7 @@ def test_a_shared_default_is_copied_for_each_record():
     writer = typed_class(row=list[old := msgspec.defstruct("Outer", [("count", int)])])()
     writer.row = [old(1), old(2)]
     new = msgspec.defstruct("Outer", [("count", int), ("inner", inner, inner([]))], omit_defaults=True)
-    first, second = loaded(typed_class(row=list[new]), saved(writer)).row
+    first, second = loaded(typed_class(row=list[new]), written(writer)).row
     assert first.inner is not second.inner
 
 
@@ -66,7 +67,7 @@ def test_a_deprecated_field_is_loaded_without_a_warning(recwarn):
     model = pydantic.create_model("Order", tags=(list[str], pydantic.Field(deprecated=True)))
     writer = typed_class(row=list[model])()
     writer.row.append(model(tags=[]))
-    data = saved(writer)
+    data = written(writer)
     recwarn.clear()
     loaded(type(writer), data)
     assert not recwarn.list
@@ -79,5 +80,5 @@ def test_keys_that_have_become_equal_count_once_in_the_hash():
     new = dataclasses.make_dataclass("Key", [("name", str), ("note", str, ignored)], frozen=True)
     writer = typed_class(rows=dict[old, list[int]])()
     writer.rows = {old(name, str(at)): [at] for at, name in enumerate("abcda")}
-    reader = loaded(typed_class(rows=dict[new, list[int]]), saved(writer))
-    assert field_hashes(reader) == field_hashes(loaded(type(reader), saved(reader)))
+    reader = loaded(typed_class(rows=dict[new, list[int]]), written(writer))
+    assert field_hashes(reader) == field_hashes(loaded(type(reader), written(reader)))

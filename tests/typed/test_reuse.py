@@ -12,7 +12,8 @@ from octopii.typed.machine import can_reuse_records, reset_fields
 from tests.sampling import sample
 from tests.typed import stores
 from tests.typed.checked_reuse import checking_reuse
-from tests.typed.generated_types import Generator, describe, saved, typed_class
+from tests.typed.edits import written
+from tests.typed.generated_types import Generator, describe, typed_class
 
 
 @dataclasses.dataclass
@@ -71,7 +72,7 @@ def test_generated_records_are_kept_over_several_snapshots(seeds, kept):
         leader = types.fill(types.cls(), 6)
         standby = Generator(seed, adds_field=True).cls() if seed % 2 else types.cls()
         for _ in range(3):
-            load_ahead(standby, saved(leader))
+            load_ahead(standby, written(leader))
             if types.rng.random() < 0.5:
                 reset_fields(standby)
             moved, replaced, removed = types.rng.sample(list(leader.by_key), 3)
@@ -89,11 +90,11 @@ def test_later_commands_cannot_tell_kept_records_from_loaded_ones(kept):
     for seed in range(60):
         leader = stores.create(seed)()
         list(stores.observe(leader, seed, 30))
-        standby = load_ahead(type(leader)(), saved(leader))
+        standby = load_ahead(type(leader)(), written(leader))
         list(stores.observe(leader, seed + 1000, 8))
         seen = []
         for each in standby, type(leader)():
-            each.restore(saved(leader))
+            each.restore(written(leader))
             each.held().clear()
             seen.append(list(stores.observe(each, seed + 5000, 20)))
         assert seen[0] == seen[1], seed
@@ -102,16 +103,16 @@ def test_later_commands_cannot_tell_kept_records_from_loaded_ones(kept):
 
 def test_a_write_that_has_escaped_the_leaders_tracking_arrives(kept):
     """The other records are kept."""
-    standby = load_ahead(Shop(), saved(leader := with_orders()))
+    standby = load_ahead(Shop(), written(leader := with_orders()))
     leader.write()
-    standby.restore(saved(leader))
+    standby.restore(written(leader))
     assert standby.orders[1].cents == 70
     assert kept == [8]
 
 
 def test_a_reset_frees_only_the_fields_that_cannot_be_reused():
     """Commands would otherwise wait for that in the hold."""
-    reset_fields(standby := load_ahead(Shop(), saved(with_orders())))
+    reset_fields(standby := load_ahead(Shop(), written(with_orders())))
     assert (len(standby.orders), standby.names) == (9, [])
 
 
@@ -120,14 +121,14 @@ def test_a_reset_frees_only_the_fields_that_cannot_be_reused():
     [
         lambda shop: shop.apply(Shop.write.encode()),
         lambda shop: shop.query(Shop.read.encode()),
-        lambda shop: shop.migrate(1, saved(with_orders())),
+        lambda shop: shop.migrate(1, written(with_orders())),
         Shop.snapshot,
     ],
     ids=["command", "query", "migration", "snapshot"],
 )
 def test_a_call_ends_the_reuse(call, kept):
     """It may have written unnoticed, and a snapshot may still be reading the records."""
-    call(standby := load_ahead(Shop(), data := saved(with_orders())))
+    call(standby := load_ahead(Shop(), data := written(with_orders())))
     standby.restore(data)
     assert not kept
 
@@ -147,10 +148,10 @@ def test_a_composite_reuses_nothing():
 
 def test_a_failed_restore_leaves_nothing_behind_for_the_next():
     """It has already freed the record that has changed."""
-    standby = load_ahead(Shop(), data := saved(leader := with_orders()))
+    standby = load_ahead(Shop(), data := written(leader := with_orders()))
     object.__setattr__(leader.orders[8], "cents", "many")
     with pytest.raises(ValueError, match="does not match its type"):
-        standby.restore(saved(leader))
+        standby.restore(written(leader))
     standby.restore(data)
     assert describe(standby) == describe(with_orders())
 
@@ -161,7 +162,7 @@ def test_equal_records_of_a_list_stay_separate(kept):
     leader, standby = cls(), cls()
     for count in (3, 5, 2):
         leader.row = [Order(1, []) for _ in range(count)]
-        assert len(set(map(id, load_ahead(standby, saved(leader)).row))) == count
+        assert len(set(map(id, load_ahead(standby, written(leader)).row))) == count
     assert kept
 
 
@@ -170,23 +171,23 @@ def test_a_model_is_kept_only_with_the_same_set_fields(kept):
     model = pydantic.create_model("Order", cents=(int, 0))
     leader = typed_class(orders=dict[int, model])()
     leader.orders = {1: model(), 2: model()}
-    standby = load_ahead(type(leader)(), saved(leader))
+    standby = load_ahead(type(leader)(), written(leader))
     leader.orders[1] = model(cents=0)
-    standby.restore(saved(leader))
+    standby.restore(written(leader))
     assert standby.orders[1].model_fields_set == {"cents"}
     assert kept == [1]
 
 
 def test_records_with_much_text_are_not_kept(kept):
     """Comparing them would take longer than loading them."""
-    load_ahead(Shop(), data := saved(with_orders(tag="x" * 3000))).restore(data)
+    load_ahead(Shop(), data := written(with_orders(tag="x" * 3000))).restore(data)
     assert not kept
 
 
 def test_a_snapshot_in_which_all_records_have_changed_is_loaded_as_usual():
     """None of the earlier records stays tracked."""
-    standby = load_ahead(Shop(), saved(with_orders()))
-    standby.restore(saved(leader := with_orders(tag="paid")))
+    standby = load_ahead(Shop(), written(with_orders()))
+    standby.restore(written(leader := with_orders(tag="paid")))
     assert describe(standby) == describe(leader)
 
 
@@ -194,7 +195,7 @@ def test_a_snapshot_in_which_all_records_have_changed_is_loaded_as_usual():
 @pytest.mark.parametrize("tag", ["new", "paid"], ids=["none changed", "all changed"])
 def test_a_standby_needs_less_than_one_and_a_half_times_its_state(tag):
     """These are among the smallest records that are kept, so their hashes count the most."""
-    first, later = saved(with_orders(20_000)), saved(with_orders(20_000, tag))
+    first, later = written(with_orders(20_000)), written(with_orders(20_000, tag))
     tracemalloc.start()
     try:
         (standby := load_ahead(Shop(), first)).restore(later)
@@ -222,6 +223,6 @@ def test_a_record_with_post_init_is_loaded_with_its_block(is_frozen):
     leader, standby, fresh = old(), new(), new()
     for cents in (1, 100):
         leader.row.append(offer([price(cents)]))
-        load_ahead(standby, saved(leader))
-    fresh.restore(saved(leader))
+        load_ahead(standby, written(leader))
+    fresh.restore(written(leader))
     assert describe(standby) == describe(fresh)
