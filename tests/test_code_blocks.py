@@ -25,6 +25,7 @@ TESTED_BY = {
         "src/octopii/": "test_the_walk_through_the_tree_passes_every_part",
     },
     "README.md": {
+        "INSTALLED_APPS": "test_the_readme_has_the_settings_of_the_page_on_django",
         "client.election": "test_the_readme_s_three_processes_serve_its_client",
         "from inventory import": "test_the_readme_s_three_processes_serve_its_client",
     },
@@ -219,6 +220,12 @@ def test_the_log_output_on_the_page_has_the_words_of_the_code() -> None:
     (output,) = [text for text in blocks("docs/monitoring.md", "text") if " INFO " in text]
     parts = [part.strip() for line in output.splitlines() for part in re.split(r"[\d.:;]+", line.split(": ", 1)[1])]
     assert [part for part in parts if part not in code] == []
+
+
+def test_the_readme_has_the_settings_of_the_page_on_django() -> None:
+    """The test of that page runs a project with them."""
+    (settings,) = [text for text in blocks("README.md", "py") if "INSTALLED_APPS" in text]
+    assert settings in blocks("docs/django.md", "py")
 
 
 def test_the_settings_for_another_authority_are_valid() -> None:

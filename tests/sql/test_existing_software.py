@@ -3,10 +3,12 @@
 import asyncio
 import configparser
 import gc
+import re
 import sqlite3
 import warnings
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from urllib.parse import urlparse
 
 import pytest
 from sqlalchemy import create_engine, event, exc, text
@@ -16,6 +18,7 @@ from sqlalchemy.util import greenlet_spawn
 
 from octopii import sql, task
 from octopii.testing.cluster import LocalCluster
+from tests.documents import ROOT
 
 pytestmark = pytest.mark.filterwarnings("error::RuntimeWarning")
 
@@ -263,6 +266,14 @@ def test_addresses_in_the_host_survive_a_configuration(url, host, addresses):
     parser["alembic"] = {"url": str(create_engine(url.format(host)).url)}
     engine = create_engine(parser["alembic"]["url"])
     assert engine.dialect.create_connect_args(engine.url)[0] == [addresses]
+
+
+def test_the_url_of_the_readme_names_three_nodes_in_a_form_that_urlparse_accepts():
+    """Some programs parse the URL themselves before they pass it to SQLAlchemy. No engine connects here."""
+    (url,) = re.findall(r"`(\S*octopii://\S+)`", (ROOT / "README.md").read_text(encoding="utf-8"))
+    assert urlparse(url).port == 5001
+    engine = create_engine(url)
+    assert engine.dialect.create_connect_args(engine.url)[0] == ["10.0.0.1:5001,10.0.0.2:5001,10.0.0.3:5001"]
 
 
 @pytest.mark.parametrize(
