@@ -42,7 +42,12 @@ python_use_unqualified_type_names = True
 python_maximum_signature_line_length = 100
 
 # Pages outside this directory that the site contains; each has a page here that includes it.
-INCLUDED = {"ARCHITECTURE.md": "architecture.md", "CHANGELOG.md": "changes.md", "CONTRIBUTING.md": "contributing.md"}
+INCLUDED = {
+    "ARCHITECTURE.md": "architecture.md",
+    "CHANGELOG.md": "changes.md",
+    "CONTRIBUTING.md": "contributing.md",
+    "bench/README.md": "benchmark-programs.md",
+}
 
 # Names that only Octopii itself uses. A page hides those of a single class with `:exclude-members:`.
 HOOKS = {"leave_to_parent", "octopii_library", "reduce_exception"}
@@ -50,7 +55,8 @@ HOOKS = {"leave_to_parent", "octopii_library", "reduce_exception"}
 
 def _link_included_pages(_app: Sphinx, _page: str, source: list[str]) -> None:
     """Let links to pages outside this directory lead to their place in the site."""
-    source[0] = re.sub(r"\]\(\.\./(\w+\.md)", lambda match: f"]({INCLUDED.get(match[1], '../' + match[1])}", source[0])
+    for path, page in INCLUDED.items():
+        source[0] = source[0].replace(f"](../{path}", f"]({page}")
 
 
 def _add_help_of_commands(_app: Sphinx, page: str, source: list[str]) -> None:

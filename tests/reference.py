@@ -57,7 +57,7 @@ MAIN_SETTINGS = (
 def page() -> str:
     """The page, with a new table below each heading whose table comes from the code."""
     text = PAGE.read_text(encoding="utf-8")
-    for heading, table in {**_settings(), **_errors(), "Exit status": _exit_codes()}.items():
+    for heading, table in {**_settings(), "Errors of a call": _errors(), "Exit status": _exit_codes()}.items():
         old = re.search(rf"^#+ {heading}\n(?:[^#|\n].*\n|\n)*((?:\|.*\n)+)", text, re.MULTILINE)
         assert old is not None, f"the page has no table below the heading {heading!r}"
         text = text[: old.start(1)] + table + text[old.end(1) :]
@@ -112,11 +112,9 @@ def _exit_codes() -> str:
 # --- errors -----------------------------------------------------------------------------------------------------
 
 
-def _errors() -> dict[str, str]:
-    """A table of the exceptions that a call may raise, and one of all others, by heading."""
-    of_calls = _with_subclasses([NotApplied, OutcomeUnknown, Rejected, ResultNotKept])
-    others = [kind for kind in _with_subclasses([OctopiiError]) if kind not in of_calls]
-    return {"Errors of a call": _error_table(of_calls), "Other errors": _error_table(others)}
+def _errors() -> str:
+    """A table of the exceptions that a call may raise."""
+    return _error_table(_with_subclasses([NotApplied, OutcomeUnknown, Rejected, ResultNotKept]))
 
 
 def _with_subclasses(kinds: Sequence[type[OctopiiError]]) -> list[type[OctopiiError]]:
