@@ -92,7 +92,8 @@ def test_an_example_is_short(program: Path) -> None:
 def test_the_readme_s_three_processes_serve_its_client(tmp_path: Path) -> None:
     """README's machine, served by README's three commands, answers README's blocking program."""
     moved = to_free_ports("".join(blocks("README.md", "sh")))
-    state_machine, (client, election, _) = blocks("README.md", "python")[0], map(moved, blocks("README.md", "py"))
+    state_machine = blocks("README.md", "python")[0]
+    client, election = map(moved, blocks("README.md", "py")[:2])
     (tmp_path / "inventory.py").write_text(state_machine)
     with serving([list(map(moved, command)) for command in serve_commands("README.md")], tmp_path):
         assert run(client, tmp_path).splitlines() == ["2", "2"]
