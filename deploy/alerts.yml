@@ -23,7 +23,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} has stopped applying commands."
-          action: Run `octopii status`; the warning has the reason and the remedy.
+          action: Run `octopii status`; the warning has the reason and the remedy. See docs/halted-node.md.
       - alert: OctopiiClusterReplaced
         expr: count by (job) (count by (job, cluster_id) (last_over_time(octopii_cluster_info[1d]))) > 1
         labels: {severity: critical}

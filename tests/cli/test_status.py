@@ -33,7 +33,19 @@ def test_only_working_voters_count(third: dict[str, Any]) -> None:
     (text,) = quorum_warning([node(1, leads=True), node(2), third])
     assert "2 of 3 voters are working, and 2 are needed" in text
     assert "start node 3" in text
+
+
+@pytest.mark.parametrize("third", [{"id": 3, "error": "connection refused"}, node(3, quarantined={"3": "..."})])
+def test_a_voter_that_may_have_lost_its_disk_can_be_replaced(third: dict[str, Any]) -> None:
+    """The warning says how."""
+    (text,) = quorum_warning([node(1, leads=True), node(2), third])
     assert "with --members, start it with an empty data directory" in text
+
+
+def test_a_halted_voter_gets_no_advice_for_a_lost_disk() -> None:
+    """It has replied, and its data directory may hold the state that the operator wants to keep."""
+    (text,) = quorum_warning([node(1, leads=True), node(2), node(3, failure="MemoryError")])
+    assert "empty data directory" not in text
 
 
 class Hungry(TypedStateMachine):

@@ -98,18 +98,18 @@ ArchiveOption = Annotated[
 ]
 SkipEntryOption = Annotated[
     list[int] | None,
-    typer.Option(metavar="INDEX", help="Skip this log entry when applying; see docs/troubleshooting.md."),
+    typer.Option(metavar="INDEX", help="Skip this log entry when applying; see docs/halted-node.md."),
 ]
 OnDivergenceOption = Annotated[
     Literal["halt", "resync"] | None,
     typer.Option(
         metavar="ACTION",
-        help="halt or resync: what to do if this node's state differs from the majority; see docs/troubleshooting.md.",
+        help="halt or resync: what to do if this node's state differs from the majority; see docs/halted-node.md.",
         show_default="halt",
     ),
 ]
 AcceptReplayOption = Annotated[
-    bool, typer.Option("--accept-replay", help="Serve what changed code makes of the log; see docs/deploy.md.")
+    bool, typer.Option("--accept-replay", help="Serve what changed code makes of the log; see docs/halted-node.md.")
 ]
 
 

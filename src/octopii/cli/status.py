@@ -144,11 +144,13 @@ def quorum_warning(nodes: list[Node]) -> list[str]:
     relies_on_halted = len(working) < needed <= len(working | halted)
     margin = "the halted voters only vote" if relies_on_halted else f"{needed} are needed"
     start = "follow the warning and restart" if halted else "start"
+    text = f"{len(working)} of {len(voters)} voters are working, and {margin}: before another one fails, {start}"
+    if voters == working | halted:  # no disk is lost, and a halted node has to keep its data
+        return [f"{text} node {missing}"]
     lost = voters - {node["id"] for node in nodes if "error" not in node}
     removal = f". {removal_advice(min(lost)).capitalize()}" if lost else ""
     return [
-        f"{len(working)} of {len(voters)} voters are working, and {margin}: before another "
-        f"one fails, {start} node {missing}; if it exits, its log says why. If its disk is lost, replace it: octopii "
+        f"{text} node {missing}; if it exits, its log says why. If its disk is lost, replace it: octopii "
         "member replace ID --with ID HOST:PORT; with --members, start it with an empty data directory instead" + removal
     ]
 

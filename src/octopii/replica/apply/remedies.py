@@ -20,21 +20,21 @@ AGAINST_RECEIPT: Final = (
     "(4) If the node halts again, take the serving leader's state: start the node once with --accept-replay "
     "--on-divergence=resync.\n"
     f"{_CAUSES}"
-    "See docs/troubleshooting.md (when embedded, the settings are program, accept_replay and on_divergence)"
+    "See docs/halted-node.md (when embedded, the settings are program, accept_replay and on_divergence)"
 )
 
 AGAINST_MEMBERS: Final = (
     "find out what differs between the nodes' state machines, and correct it.\n"
     "To replace this node's state with that of the others, start it with --on-divergence=resync.\n"
     f"{_CAUSES}"
-    'See docs/troubleshooting.md (when embedded, the setting is on_divergence="resync")'
+    'See docs/halted-node.md (when embedded, the setting is on_divergence="resync")'
 )
 
 BETWEEN_PROGRAMS: Final = (
     "its data is untouched. Choose a remedy:\n"
     "(1) Start it with the code that the serving members run now.\n"
     "(2) If it halts again, replace its state with theirs: start it once with --accept-replay --on-divergence=resync.\n"
-    "See docs/deploy-with-a-pause.md (when embedded, the settings are accept_replay and on_divergence)"
+    "See docs/halted-node.md (when embedded, the settings are accept_replay and on_divergence)"
 )
 
 AFTER_REPLAY: Final = (
@@ -46,7 +46,7 @@ AFTER_REPLAY: Final = (
     "(4) If none of these is possible, or the earlier code is not deterministic, start once with --accept-replay, "
     "which can change acknowledged writes.\n"
     f"{_CAUSES}"
-    "See docs/deploy-with-a-pause.md (when embedded, the settings are program, skip_entries and accept_replay)"
+    "See docs/halted-node.md (when embedded, the settings are program, skip_entries and accept_replay)"
 )
 
 AFTER_SKIPPING: Final = (
@@ -54,5 +54,5 @@ AFTER_SKIPPING: Final = (
     "(1) Correct a wrong --skip-entry, put back one that you have removed, and undo any change of the code.\n"
     "(2) If all of that is right, a skipped command has succeeded earlier: keep the option, and start them once with "
     "--accept-replay too, which loses the commands of all skipped entries.\n"
-    "See docs/troubleshooting.md (when embedded, the settings are skip_entries and accept_replay)"
+    "See docs/halted-node.md (when embedded, the settings are skip_entries and accept_replay)"
 )
