@@ -26,7 +26,7 @@ NOT_RUN = {
 IN_ONE_PROCESS = tuple(f"docs/{name}.md" for name in ("jobs", "workers", "keys", "coordination", "status"))
 """The pages whose `py` blocks continue each other. `tests/test_manual_pages.py` runs them."""
 
-RECIPES = tuple(f"docs/{name}.md" for name in ("operations", "security", "monitoring", "backups", "troubleshooting"))
+RECIPES = tuple(f"docs/{name}.md" for name in ("operations", "security", "monitoring", "backups", "halted-node"))
 """The pages about a cluster on three hosts. `tests/cli/test_operations.py` runs their commands."""
 
 _FENCE = re.compile(r"^([ >]*)(`{3,}|~{3,}) *(\S*)[^\n]*\n(.*?)^\1\2 *$", re.DOTALL | re.MULTILINE)

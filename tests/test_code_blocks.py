@@ -116,8 +116,21 @@ TESTED_BY = {
         "POST /orders": "test_opentelemetry_instrument_traces_greenlets_and_child_processes",
         "uvicorn shop": "test_opentelemetry_instrument_traces_greenlets_and_child_processes",
     },
-    "docs/troubleshooting.md": dict.fromkeys(
-        ("--skip-entry", "--every-node"), "test_a_command_that_stops_a_replica_can_be_skipped"
+    "docs/halted-node.md": {
+        "disk free": "test_the_status_of_a_halt_is_that_of_the_page",
+        "=--accept-replay --on-divergence": "test_a_resync_keeps_the_acknowledged_result",
+        "1\nsystemctl stop": "test_a_cluster_without_its_old_code_recovers",
+    }
+    | dict.fromkeys(("--skip-entry", "--every-node"), "test_a_command_that_stops_a_replica_can_be_skipped")
+    | dict.fromkeys(
+        (
+            "previous/price.txt",
+            '3\necho "OCTOPII_OPTIONS=--program',
+            '/\necho "OCTOPII_OPTIONS=--program',
+            "3\nsystemctl stop",
+            "=--on-divergence",
+        ),
+        "test_a_choice_leads_to_the_results_that_the_page_states",
     ),
     "docs/deploy.md": dict.fromkeys(
         ("active on nodes 1, 2", "stands by on node 1"), "test_the_page_shows_a_real_deploy"
@@ -127,7 +140,7 @@ TESTED_BY = {
         "test_a_deploy_and_its_reversal_go_by_the_recipes",
     )
     | {"before.snap": "test_a_rehearsal_on_a_backup_shows_the_migrated_state"}
-    | dict.fromkeys(("1\ncp previous/", "--accept-replay"), "test_a_cluster_without_its_old_code_recovers")
+    | {"1\ncp previous/": "test_a_cluster_without_its_old_code_recovers"}
     | dict.fromkeys(
         ("--state-machine inventory:Inventory\n", "--renamed-from", "--program"),
         "test_a_class_is_added_named_and_renamed",

@@ -98,11 +98,11 @@ def test_a_rehearsal_on_a_backup_shows_the_migrated_state(shop):
 
 @pytest.mark.heavy
 @pytest.mark.parametrize(
-    ("section", "first_order"),
-    [("No node with the old code is left", 50), ("Accept a replay", 10)],
+    ("page", "section", "first_order"),
+    [("deploy", "No node with the old code is left", 50), ("halted-node", "Accept a replay", 10)],
     ids=["old code", "accept replay"],
 )
-def test_a_cluster_without_its_old_code_recovers(shop, section, first_order):
+def test_a_cluster_without_its_old_code_recovers(shop, page, section, first_order):
     """The old code keeps the effect of an acknowledged order, and `--accept-replay` computes it again."""
     start(shop, "--state-machine", "inventory:Inventory")
     assert order(shop) == 50
@@ -116,7 +116,7 @@ def test_a_cluster_without_its_old_code_recovers(shop, section, first_order):
         return ran.returncode == 1 and b"no voter has the state of the active program" in ran.stdout
 
     wait_until(is_stuck)
-    (recipe,) = blocks("deploy", section, "sh")
+    (recipe,) = blocks(page, section, "sh")
     shop.type(recipe)
     assert order(shop) == first_order + 10
 

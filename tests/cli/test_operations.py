@@ -451,7 +451,7 @@ def test_a_command_that_stops_a_replica_can_be_skipped(tmp_path: Path, certifica
         "        if command == b'SET all memory': raise MemoryError\n"
         "        return super().apply(command)\n"
     )
-    skip, take_snapshots = blocks("troubleshooting", "A command stops every replica", "sh")
+    skip, take_snapshots = blocks("halted-node", "A command halts every node", "sh")
     with contextlib.closing(Deployment(tmp_path, certificates, "operations")) as deployment:
         for host in (1, 2, 3):
             (deployment.settings(host).parent / "greedy.py").write_text(greedy)
