@@ -41,13 +41,13 @@ def _restore_exception(kind: type[Exception], args: tuple[Any, ...], attributes:
 class OctopiiError(Exception):
     """Base class of Octopii's exceptions.
 
-    Two of them are equal if they have the same type, message and attributes.
+    Two exceptions are equal if they have the same type, message and attributes.
     """
 
     retryable: bool = False
     """Whether repeating the call unchanged is safe, and may succeed after a wait.
 
-    It is false if any part of the call may have been applied, and if somebody first has to change the call or repair
+    It is false if any part of the call may have been applied, or if somebody first has to change the call or repair
     something.
     """
 
@@ -222,9 +222,9 @@ class SessionExpired(OutcomeUnknown):
 class ResultNotKept(OctopiiError):
     """The command or job has run, but its result is not available. Do not repeat it.
 
-    Either an earlier call had the same idempotency key and newer results have displaced its own, or the job queue was
-    too full, or the result does not have the type that the caller's code declares.
-    `was_rejected` says whether the state machine returned an error for it.
+    There are three causes: the result for an idempotency key was dropped to make room for newer results, the job queue
+    was too full to store it, or it does not have the type that the caller declares. `was_rejected` says whether the
+    state machine returned an error for it.
     """
 
     def __init__(self, message: str, *, was_rejected: bool) -> None:
@@ -306,7 +306,7 @@ class LockUnavailable(LockTimeout):
 class LockLost(OctopiiError):
     """A lock, a place in a semaphore or the leadership of an election was lost while code ran under it.
 
-    Another client may have it soon. `token` is the fencing token that the lost one had.
+    Another client may have it soon. `token` is the fencing token that this client had.
     """
 
     def __init__(self, message: str, *, name: str, token: int) -> None:

@@ -8,7 +8,7 @@ import msgspec
 
 
 class SyncEach(msgspec.Struct, frozen=True):
-    """Sync before each acknowledgement: a call returns after `fdatasync` has."""
+    """Sync each write to disk before it is acknowledged. This is the default."""
 
 
 class Milliseconds(msgspec.Struct, frozen=True):
@@ -28,7 +28,7 @@ class Milliseconds(msgspec.Struct, frozen=True):
 
 
 class NoFsync(msgspec.Struct, frozen=True):
-    """Sync only in `sync()` and `close()`: if the host dies, every write since the last of them may be lost."""
+    """Sync only in `sync()` and `close()`. If the host dies, every write since the last sync may be lost."""
 
 
 FsyncSchedule = SyncEach | Milliseconds | NoFsync

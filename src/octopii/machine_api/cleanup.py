@@ -18,9 +18,9 @@ _RULES: Final[WeakKeyDictionary[type, tuple[CleanupRule, ...]]] = WeakKeyDiction
 def cleanup_commands(*rules: CleanupRule) -> Callable[[S], S]:
     """Decorate a `StateMachine` class to name the commands that pass while the cluster's memory or disks are full.
 
-    Each rule is the beginning of such commands, as in `@cleanup_commands(b"DELETE ")`, or a function that gets a
-    command and returns whether it is one. The function runs on the node's thread, so it has to be quick and must not
-    read the state. If it raises an exception, the command is refused. Subclasses inherit the rules, and may add more.
+    Each rule is a prefix of such commands, as in `@cleanup_commands(b"DELETE ")`, or a function that gets a command and
+    returns whether to accept it. The function runs on the node's thread, so it has to be quick and must not read the
+    state. If it raises an exception, the command is refused. Subclasses inherit the rules, and may add more.
 
     A typed class uses `@command(cleanup=True)` instead.
     """

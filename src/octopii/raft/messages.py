@@ -58,7 +58,7 @@ class HardState(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class SoftState(msgspec.Struct, frozen=True, gc=False):
-    """State that changes need not be stored: the leader (0 if unknown), this node's role, and the term."""
+    """The state that need not be stored: the leader (0 if unknown), this node's role, and the term."""
 
     leader: int
     role: Role
@@ -66,10 +66,11 @@ class SoftState(msgspec.Struct, frozen=True, gc=False):
 
 
 class ConfState(msgspec.Struct, array_like=True):
-    """A membership. If `voters_outgoing` is not empty, it is joint, and both sets of voters must agree (section 6).
+    """The ids of a cluster's voters and learners.
 
-    `learners_next` are outgoing voters that become learners when the joint membership is left. With `auto_leave`, the
-    leader proposes to leave it by itself.
+    If `voters_outgoing` is not empty, the membership is joint: both sets of voters must agree (Raft paper, section 6).
+    `learners_next` are outgoing voters that become learners afterwards. With `auto_leave`, the leader ends the joint
+    membership by itself.
     """
 
     voters: list[int] = []
@@ -131,7 +132,7 @@ class MembershipChange(msgspec.Struct, array_like=True, frozen=True):
 
 
 class MessageType(enum.IntEnum):
-    """The types of messages; the package's docstring says when each is sent."""
+    """The type of a `Message`. The overview of `octopii.raft` says when each type is sent."""
 
     APPEND = 1
     APPEND_RESPONSE = 2

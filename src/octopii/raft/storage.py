@@ -58,7 +58,7 @@ class Storage(Protocol):
 
 
 class MemoryStorage:
-    """A log in memory, for tests."""
+    """A `Storage` that keeps the log in memory, for tests."""
 
     def __init__(self, conf_state: ConfState | None = None) -> None:
         self._hard_state = HardState()

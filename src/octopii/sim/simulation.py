@@ -84,8 +84,8 @@ verdict is unknown."""
 class RunReport(msgspec.Struct, metaclass=AcceptsOldFields, kw_only=True):
     """The result of a run. `faults` counts the faults that happened, by kind, and `planned` those of the plan.
 
-    `verdict` is that of the linearizability checker. `expected_loss` describes a loss that the profile demonstrates, or
-    is None.
+    `verdict` is the result of the linearizability checker. `expected_loss` describes a loss that the profile
+    demonstrates, or is None.
     """
 
     seed: int
@@ -102,7 +102,7 @@ class RunReport(msgspec.Struct, metaclass=AcceptsOldFields, kw_only=True):
 
 
 class SimulationFailed(AssertionError):
-    """A run violated a rule.
+    """A run of a `Simulation` has violated a rule.
 
     `report` describes the failure, `rule` is the name of the rule, and `plan` repeats the run. `elapsed` is the
     simulated time until the failure, in seconds.

@@ -58,9 +58,9 @@ its own has a lease with the revision of that put.
 
 
 class Item(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The content of a key. `revision` is that of its last change, `created` that of the put that created it.
+    """The value of a key, with the `revision` of its last change.
 
-    `lease` is the lease that will delete the key, or 0.
+    `created` is the revision at which the key was created. `lease` is the id of the key's lease, or 0 if it has none.
     """
 
     value: bytes

@@ -69,7 +69,7 @@ def _advise_as_in_a_test(driver: NodeDriver) -> None:
 
 
 class LocalCluster:
-    """Nodes 1 to `nodes`, each with its own threads, and with its data below `directory`.
+    """A cluster of real nodes in this process, for tests. Their ids count from 1, and their data is in `directory`.
 
     `state_machine` is called for each start of a node. `settings` are fields of `Config` for all nodes. Use it as
     `with LocalCluster(Inventory, directory=tmp_path) as cluster`.

@@ -185,9 +185,9 @@ class StrictlyAtOnce(msgspec.Struct, frozen=True):
 class AtLeastOnce(msgspec.Struct, frozen=True):
     """Save a cursor only after the program has processed the entries. A crash loses none, but some are read again.
 
-    The next read with the same cursor shows that the entries of the one before were processed; `commit` and a `close`
-    outside of exception handling show it, too. The cursor is saved each time `persist_every` processed entries are not
-    saved yet. So after a crash, less than `persist_every` entries are read again, and those of the last read.
+    Entries count as processed when you read again with the same cursor, call `commit`, or close the log while no
+    exception is being handled. The cursor is saved after every `persist_every` processed entries. So a crash repeats
+    the last read, and fewer than `persist_every` entries before it.
     """
 
     persist_every: int

@@ -62,7 +62,7 @@ MAX_SHOWN_BYTES = 80
 
 
 class Outcome(enum.Enum):
-    """The result of a check."""
+    """Whether `check_history` has found a history linearizable."""
 
     LINEARIZABLE = "linearizable"
     VIOLATION = "not linearizable"
@@ -70,7 +70,7 @@ class Outcome(enum.Enum):
 
 
 class Verdict(msgspec.Struct, frozen=True, kw_only=True):
-    """The result of a check, with its reasons.
+    """The result of `check_history`, with its reasons.
 
     `operations` and `parts` are the size of the history. `ordered` is the number of operations that were put in order.
     `steps` is the number of operations and states that the search examined. `explanation` is text for people. For a

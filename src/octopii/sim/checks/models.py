@@ -154,7 +154,10 @@ class _ValueModel(_TextModel):
 
 
 class RegisterModel(_ValueModel):
-    """One value, initially empty. `READ` returns it, `WRITE <value>` OK, and `CAS <old> <new>` OK or FAILED."""
+    """The model of a single value, which is empty at first.
+
+    `READ` returns the value. `WRITE <value>` returns OK, and `CAS <old> <new>` returns OK or FAILED.
+    """
 
     readers: tuple[bytes, ...] = (b"READ",)
 
@@ -193,7 +196,7 @@ class RegisterModel(_ValueModel):
 
 
 class KvModel(_ValueModel):
-    """`KvStateMachine`, with a part for each key. The state is the key's value, or None."""
+    """The model of `KvStateMachine`, with a part for each key. The state is the key's value, or None."""
 
     readers: tuple[bytes, ...] = (b"GET ",)
 
@@ -252,7 +255,7 @@ class _LenientKvModel(KvModel):
 
 
 class CounterModel(_TextModel):
-    """`CounterStateMachine`, with a part for each counter. The state is the counter's value."""
+    """The model of `CounterStateMachine`, with a part for each counter. The state is the counter's value."""
 
     readers: tuple[bytes, ...] = (b"GET ",)
 
@@ -303,7 +306,7 @@ def _delta(request: bytes) -> int:
 
 
 class RegistryModel(_TextModel):
-    """`RegistryStateMachine`, with a part for each service. The state is (address, port, metadata as text), or None."""
+    """The model of `RegistryStateMachine`. Each service is a part, with the state (address, port, metadata) or None."""
 
     readers: tuple[bytes, ...] = (b"LOOKUP ", b"DESCRIBE ")
 
@@ -379,7 +382,7 @@ class QueueState(msgspec.Struct, frozen=True):
 
 
 class QueueModel(_TextModel):
-    """`TaskQueueStateMachine` with its default settings, as a single part. Leases never expire.
+    """The model of `TaskQueueStateMachine` with its default settings, as a single part. Leases never expire.
 
     The task of a SUBMIT or CLAIM with an unknown outcome is only visible in later results. So the model looks ahead: a
     task that occurs in a result gets the payload and the worker from there. Everything else is omitted from the states.

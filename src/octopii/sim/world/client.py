@@ -57,7 +57,7 @@ def patient_limits(request_timeout: float) -> ClientLimits:
 
 
 class ClientCall(msgspec.Struct, metaclass=AcceptsOldFields, eq=False):
-    """A call, and its outcome: a result, an error, or neither yet."""
+    """A call of a `SimulatedClient`. Once it is `done`, it has a `result` or an `error`."""
 
     commands: list[bytes]
     started_at: float
@@ -93,7 +93,7 @@ class Stream:
 
 
 class SimulatedClient:
-    """One program with its own session."""
+    """A client in a simulated `World`, with its own session."""
 
     def __init__(
         self, world: "World", name: str, *, addresses: list[str] | None = None, limits: ClientLimits = LIMITS

@@ -78,7 +78,7 @@ class Endpoint(Protocol):
 
 
 class Network:
-    """All links between the nodes of a cluster."""
+    """The simulated links between the nodes, which you can cut or slow down. You get it as `world.network`."""
 
     def __init__(self, timeline: Timeline, nodes: Mapping[int, Endpoint]) -> None:
         self._timeline = timeline
@@ -219,7 +219,7 @@ class Network:
         timeline.at(self.delay(node.id, target), arrive)
 
     def ask(self, node: Endpoint, address: str) -> None:
-        """Carry a question of a node with a member list, and its answer. See `node/questions.py`."""
+        """Deliver the question of a node that is looking for its cluster, and bring back the answer."""
         timeline, joining, incarnation = self._timeline, node.replica.cluster.joining, node.incarnation
         other = next((each for each in self._nodes.values() if each.address == address), None)
         question = joining.question()

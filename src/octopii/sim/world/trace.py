@@ -27,7 +27,7 @@ class Event(msgspec.Struct, frozen=True):
 
 
 class Trace:
-    """A digest of all events, and the last ones in detail."""
+    """The record of a simulation: a digest of all events, and the most recent events in detail."""
 
     def __init__(self) -> None:
         self.count: int = 0
