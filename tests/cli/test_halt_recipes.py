@@ -87,7 +87,7 @@ def test_the_status_of_a_halt_is_that_of_the_page(shop):
     printed = " ".join(words((ran.stdout + ran.stderr).decode()))
     assert ran.returncode == 1
     for part in sample.split("..."):
-        assert " ".join(words(part)) in printed
+        assert " ".join(words(part)) in printed, ran.stdout.decode()
 
 
 @pytest.mark.parametrize(

@@ -88,6 +88,13 @@ def test_remedies_of_the_same_halt_are_printed_once_with_a_margin() -> None:
     assert _warnings(halted, None) == ["warning: node 2 differs.\n  So node 2 has stopped\n  the same holds for node 3"]
 
 
+def test_the_remedies_of_a_halt_come_before_the_reports_of_other_nodes() -> None:
+    """The order of the nodes does not matter."""
+    leader = node(1, warnings={"divergence-2": "node 2 has diverged"})
+    halted = node(2, warnings={"apply": "choose a remedy"})
+    assert _warnings([leader, halted], None) == ["warning: choose a remedy", "warning: node 2 has diverged"]
+
+
 def test_a_diverged_member_is_reported_once() -> None:
     """The members have found it at different entries."""
     nodes = [node(i, warnings={"divergence-3": f"node 3 has diverged at entry {i}"}) for i in (1, 2)]

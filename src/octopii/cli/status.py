@@ -295,7 +295,7 @@ def _warnings(replying: list[Node], halted: Node | None) -> list[str]:
     shown = {_without_id(halted["warnings"].get("apply", ""), halted)} if halted else set()
     texts: dict[str, str] = {}
     others: dict[str, list[str]] = {}
-    for node in replying:
+    for node in sorted(replying, key=lambda node: "apply" not in node["warnings"]):  # a halt's remedies come first
         for key, text in node["warnings"].items():
             cause = _without_id(text, node) if key in ("apply", "stalled") else text
             if cause in shown or (halted and key in ("cluster", "deploy")):
