@@ -10,6 +10,7 @@ first rows of `executemany` and of OR FAIL. So programs use these two only in tr
 import contextlib
 import random
 import sqlite3
+import sys
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -45,6 +46,7 @@ READS = (
     "PRAGMA table_info(extra)",
     "PRAGMA user_version",
     "PRAGMA foreign_keys",
+    "PRAGMA recursive_triggers",
     "-- only a comment",
     "",
 )
@@ -89,7 +91,11 @@ CONTROL = (
     "RELEASE SAVEPOINT b",
     "ROLLBACK TO a",
     "ROLLBACK TRANSACTION TO SAVEPOINT [b]",
+    "PRAGMA recursive_triggers = ON",
+    "PRAGMA recursive_triggers = 0",
 )
+STAND_IN_CONTROL = ("PRAGMA foreign_keys = ON", "PRAGMA foreign_keys = OFF")
+HAS_AUTOCOMMIT = sys.version_info >= (3, 12)
 VALUES = (None, 0, 1, 3, -(2**63), 2.5, "", "it's; --", "é\r\n", b"\x00\xff", True)
 
 
@@ -157,6 +163,12 @@ class Program:
             db.isolation_level = level
             raise
 
+    def set_autocommit(self, who: int, value: int) -> object:
+        db = self.connections[who]
+        before = db.autocommit
+        db.autocommit = value
+        return repr(before)
+
     def reconnect(self, who: int, level: str | None, has_foreign_keys: bool) -> None:
         self.connections[who].close()  # without a commit
         self.connections[who] = db = self._connect(isolation_level=level)
@@ -176,12 +188,12 @@ def random_statement(rng: random.Random, statements: tuple[str, ...]) -> tuple[s
     return statement, rng.choices(VALUES, k=statement.count("?"))
 
 
-def random_step(rng: random.Random, db: sqlite3.Connection) -> tuple[Any, ...]:
+def random_step(rng: random.Random, db: sqlite3.Connection, is_stand_in: bool) -> tuple[Any, ...]:
     """Return the name and the arguments of a step for a connection that may write."""
     change, values = random_statement(rng, CHANGES)
     script = [random_statement(rng, rng.choice([CHANGES, OTHER_WRITES, CONTROL]))[0] for _ in range(3)]
     level = rng.choice(["", "", None, "DEFERRED", "IMMEDIATE"])
-    halfway = db.in_transaction or db.isolation_level is not None
+    halfway = db.in_transaction or (db.isolation_level is not None and getattr(db, "autocommit", -1) == -1)
     weighted = [
         (6, ("execute", change, values)),
         (4, ("execute", *random_statement(rng, READS))),
@@ -195,6 +207,8 @@ def random_step(rng: random.Random, db: sqlite3.Connection) -> tuple[Any, ...]:
         (2, ("commit",)),
         (1, ("rollback",)),
         (1, ("set_isolation_level", level)),
+        (is_stand_in, ("execute", rng.choice(STAND_IN_CONTROL), [])),
+        (3 * is_stand_in * HAS_AUTOCOMMIT, ("set_autocommit", rng.choice([True, False, -1]))),
         (1, ("reconnect", level, rng.random() < 0.5)),
     ]
     return rng.choices([step for _, step in weighted], [weight for weight, _ in weighted])[0]
@@ -210,7 +224,7 @@ def is_locked(path: Path) -> bool:
     return False
 
 
-def random_steps(rng: random.Random, reference: Program, path: Path) -> Iterator[tuple[Any, ...]]:
+def random_steps(rng: random.Random, reference: Program, path: Path, is_stand_in: bool) -> Iterator[tuple[Any, ...]]:
     """Yield steps that fit the state of the reference. The last ones read what was committed."""
     for _ in range(STEPS):
         who = rng.randrange(2)
@@ -219,7 +233,7 @@ def random_steps(rng: random.Random, reference: Program, path: Path) -> Iterator
         if not reference.connections[1 - who].in_transaction:
             # With an old schema or a cached statement, `sqlite3` would begin before it misses a table.
             reference.connections[who].execute("SELECT count(*) FROM sqlite_master").fetchall()
-            name, *arguments = random_step(rng, reference.connections[who])
+            name, *arguments = random_step(rng, reference.connections[who], is_stand_in)
             yield name, who, *arguments
         elif rng.random() < 0.1 and is_locked(path):
             yield "write_while_locked", who, rng.choice(["DELETE FROM item", "BEGIN IMMEDIATE", "DROP TABLE part"])
@@ -246,9 +260,10 @@ def connect_to_file(path: Path, **options: Any) -> sqlite3.Connection:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seeds", [range(8), pytest.param(range(8, 500), marks=pytest.mark.heavy)], ids=str)
-def test_programs_see_what_they_see_with_sqlite3(cluster: LocalCluster, tmp_path: Path, seeds: range) -> None:
+@pytest.mark.parametrize("transactions", ["locking", "sqlite3"])
+def test_programs_see_what_they_see_with_sqlite3(cluster, tmp_path, seeds, transactions):
     """Rows, counts, row ids, errors, the bounds of transactions and what is left after `close` are the same."""
-    connect_to_cluster = partial(sql.connect, cluster.client, transactions="locking")
+    connect_to_cluster = partial(sql.connect, cluster.client, transactions=transactions)
     for seed in seeds:
         path = tmp_path / f"{seed}.db"
         with (
@@ -256,6 +271,6 @@ def test_programs_see_what_they_see_with_sqlite3(cluster: LocalCluster, tmp_path
             contextlib.closing(Program(connect_to_cluster, "busy_timeout")) as replicated,
         ):
             history = [f"seed {seed}"]
-            for step in random_steps(random.Random(seed), reference, path):
+            for step in random_steps(random.Random(seed), reference, path, transactions == "sqlite3"):
                 history.append(repr(step))
                 assert replicated.see(*step) == reference.see(*step), "\n".join(history)

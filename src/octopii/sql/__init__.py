@@ -25,6 +25,7 @@ mathematics      `sin`, `pow` and the like, with the same digits on every host
 patterns         `REGEXP` in linear time
 python_patterns  the same with the results of Python, for Django
 tokens           splits SQL into tokens and statements
+flags            the pragmas that are sent with each statement
 messages         commands, queries and results
 transactions     the transactions of one connection
 sender           the messages that carry them: trials, uploads and commits
@@ -38,7 +39,9 @@ exceptions       errors as those of the module `sqlite3`
 cursors          parameters and rows of a statement
 converters       `detect_types` and `text_factory`
 connection_base  the settings and attributes of a connection
+connection_classes    `Connection` and `AsyncConnection`
 connection       `connect` and `connect_async`
+sqlite3_connection, stand_in    connections that pass for those of `sqlite3`: from `connect`, and in SQLAlchemy
 sessions         `enqueue` for the sessions of SQLAlchemy
 async_adapter    an asynchronous connection in a pool of SQLAlchemy
 dialect          the dialects for SQLAlchemy
@@ -54,7 +57,8 @@ except ModuleNotFoundError as error:
     ) from None
 
 from octopii.sql.client.jobs import PendingJob
-from octopii.sql.connection import AsyncConnection, Connection, connect, connect_async
+from octopii.sql.connection import connect, connect_async
+from octopii.sql.connection_classes import AsyncConnection, Connection
 from octopii.sql.cursors import AsyncCursor, Cursor
 from octopii.sql.engine.mathematics import MATHEMATICAL_FUNCTIONS, portable_math
 from octopii.sql.exceptions import SerializationFailure

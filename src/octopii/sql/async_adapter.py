@@ -7,7 +7,7 @@ from typing import Any, Final, Self
 from sqlalchemy.connectors.asyncio import AsyncAdapt_dbapi_connection, AsyncAdapt_dbapi_cursor
 from sqlalchemy.util.concurrency import await_only, in_greenlet
 
-from octopii.sql.connection import AsyncConnection
+from octopii.sql.connection_classes import AsyncConnection
 
 _CLOSING: Final[set["asyncio.Task[None]"]] = set()
 """The tasks that close a connection, one for each. An event loop does not keep its tasks alive."""

@@ -8,7 +8,7 @@ from octopii.jobs.tasks import Task
 from octopii.sql.client.connection_base import ConnectionBase
 from octopii.sql.client.jobs import PendingJob, encode_job
 from octopii.sql.client.transactions import TransactionRunner
-from octopii.sql.connection import AsyncConnection
+from octopii.sql.connection_classes import AsyncConnection
 from octopii.sql.stand_in import StandIn
 
 if TYPE_CHECKING:

@@ -1,10 +1,14 @@
-"""Presents a connection as one of the module `sqlite3`, to programs that were written for a file."""
+"""Presents a connection of SQLAlchemy as one of the module `sqlite3`, to programs that were written for a file."""
 
 import sqlite3
 import warnings
-from typing import Any, Self
+from typing import Any, Final, Self
 
+from octopii.base.units import Duration, to_seconds
 from octopii.sql.client.connection_base import ConnectionBase
+
+_MIN_TIMEOUT_SECONDS: Final = 10.0
+"""The shortest timeout of a call for a program that was written for a file. It has to cover an election."""
 
 
 class StandIn:
@@ -37,11 +41,21 @@ class StandIn:
     def create_function(self, name: str, *_arguments: object, **_options: object) -> None:
         """Accept a function, but never call it: statements run on the nodes."""
         self.driver_connection._runner.client_functions.add(name.lower())
-        warnings.warn(  # noqa: TID251  (no release has accepted a function without it)
-            f"the function {name!r} of this program is not called: statements use the nodes' function of that name; if "
-            "they have none, or a different one, add yours to sql_functions (see docs/sql.md)",
-            RuntimeWarning,
-            stacklevel=2,
-        )
+        warn_of_function(name)
 
     create_aggregate = create_window_function = create_function
+
+
+def warn_of_function(name: str) -> None:
+    """Warn the caller of `create_function` that statements ignore its function."""
+    warnings.warn(  # noqa: TID251  (no release has accepted a function without it)
+        f"the function {name!r} of this program is not called: statements use the nodes' function of that name; if "
+        "they have none, or a different one, add yours to sql_functions (see docs/sql.md)",
+        RuntimeWarning,
+        stacklevel=3,
+    )
+
+
+def call_timeout(timeout: Duration | None) -> float | None:
+    """Return the timeout of calls for a `timeout` of `sqlite3`, which is only the wait for a lock."""
+    return None if timeout is None else max(to_seconds(timeout), _MIN_TIMEOUT_SECONDS)

@@ -16,8 +16,8 @@ from octopii.machine_api.quick import query_quickly
 from octopii.sql import pages, uploads
 from octopii.sql.client.open_transaction import OpenTransaction
 from octopii.sql.engine import database, quick, reads
+from octopii.sql.flags import FLAGS, LIKE_FLAG, encode_flags, split_flags
 from octopii.sql.messages import (
-    CASE_SENSITIVE_LIKE,
     Applied,
     Commit,
     Committed,
@@ -56,13 +56,14 @@ def lower_limits(monkeypatch):
 
 
 class _PlainTransaction:
-    def __init__(self, path, *, foreign_keys, prefix):
+    def __init__(self, path, *, foreign_keys):
+        self._flags = set()
         self.connection = apsw.Connection(path, statementcachesize=0)
         self.connection.limit(apsw.SQLITE_LIMIT_LENGTH, workloads.VALUE_BYTES)
         self.connection.config(apsw.SQLITE_DBCONFIG_ENABLE_QPSG, 1)
         # With this hook, which members have, ANALYZE makes FTS3 write its buffered terms. fts4aux sees only those.
         self.connection.preupdate_hook(lambda _: None)
-        settings = f"{prefix}PRAGMA synchronous=off; PRAGMA journal_mode=memory; PRAGMA foreign_keys={foreign_keys}"
+        settings = f"PRAGMA synchronous=off; PRAGMA journal_mode=memory; PRAGMA foreign_keys={foreign_keys}"
         self.connection.execute(f"{settings}; BEGIN IMMEDIATE").fetchall()
 
     def close(self):
@@ -70,8 +71,12 @@ class _PlainTransaction:
 
     def run(self, statement):
         """Return the rows, or the code of the error."""
+        flags, text = split_flags(statement.sql)
+        for name in flags ^ self._flags:
+            self.connection.execute(f"PRAGMA {name}={name in flags}")
+        self._flags = flags
         try:
-            rows = [self.connection.execute(statement.text, each).fetchall() for each in statement.parameters]
+            rows = [self.connection.execute(text, each).fetchall() for each in statement.parameters]
         except apsw.Error as error:
             return error.extendedresult
         return rows[0] if len(rows) == 1 else []
@@ -102,7 +107,7 @@ def _dump(path, *, with_internals):
 class Comparison:
     """One run. It prints each step, so the output of a failed test shows how it got there."""
 
-    def __init__(self, directory, seed, topics):
+    def __init__(self, directory, seed, topics, *, has_new_flags=True):
         self._rng = random.Random(f"{seed} {topics}")
         self._topics = [TOPICS[name] for name in topics]
         self._plain_path = str(directory / f"plain-{seed}.db")
@@ -110,7 +115,8 @@ class Comparison:
         self._members = [create_member(self._turn) for _ in range(3)]
         self._leader, _, self._restarted = self._members
         self._foreign_keys = False
-        self._prefix = ""
+        self._flags = set()
+        self._flag_rate = max(topic.flag_rate for topic in self._topics) if has_new_flags else 0
         self.counts = Counter()
         self.log = []
         """Each command, after the lease that held the turn."""
@@ -136,9 +142,9 @@ class Comparison:
         rng = self._rng
         self._turn.lease += 1
         self._foreign_keys = rng.random() < 0.85
-        self._prefix = CASE_SENSITIVE_LIKE if rng.random() < 0.04 else ""
+        self._flags = self._flags | {LIKE_FLAG} if rng.random() < 0.04 else self._flags - {LIKE_FLAG}
         turn = rng.choices([self._turn.lease, 0, None], [6, 3, 1])[0]  # locking, optimistic, and release 1.0
-        print(f"BEGIN with turn={turn}, foreign_keys={self._foreign_keys} {self._prefix}")
+        print(f"BEGIN with turn={turn}, foreign_keys={self._foreign_keys}")
         with self._begin_plain() as plain:
             if rng.random() < 0.2:
                 self._execute(texts[0], turn, plain)
@@ -165,15 +171,17 @@ class Comparison:
             assert rows == leader[sql], f"plain SQLite differs in {sql}: {rows!r:.300}, not {leader[sql]!r:.300}"
 
     def _begin_plain(self):
-        return closing(_PlainTransaction(self._plain_path, foreign_keys=self._foreign_keys, prefix=self._prefix))
+        return closing(_PlainTransaction(self._plain_path, foreign_keys=self._foreign_keys))
 
     def _draw(self, sql, *, is_first):
         rng = self._rng
         is_many = sql.startswith("INSERT") and rng.random() < 0.1
         parameters = [draw_parameters(rng, sql) for _ in range(3 if is_many else 1)]
         counters = Counters(*rng.choices(range(3), k=3)) if is_first else None
-        print(f"{sql:.200} {parameters!r:.100} {counters or ''}")
-        return Statement(self._prefix + sql, parameters, isinstance(sql, Special), counters)
+        # Seldom, because a change makes SQLite compile its cached statements again.
+        self._flags ^= {name for name in FLAGS if name != LIKE_FLAG and rng.random() < self._flag_rate}
+        print(f"{sql:.200} {parameters!r:.100} {counters or ''} {sorted(self._flags)}")
+        return Statement(encode_flags(self._flags) + sql, parameters, isinstance(sql, Special), counters)
 
     def _execute(self, sql, turn, plain):
         statement = self._draw(sql, is_first=True)

@@ -23,8 +23,8 @@ def low_limits(monkeypatch):
     lower_limits(monkeypatch)
 
 
-def compare(directory, seed, topics, rounds):
-    comparison = Comparison(directory, seed, topics)
+def compare(directory, seed, topics, rounds, **options):
+    comparison = Comparison(directory, seed, topics, **options)
     for _ in range(rounds):
         comparison.run(transactions=25)
     return comparison
@@ -87,7 +87,10 @@ def test_cluster_version_5_replays_as_in_release_1_4(tmp_path, monkeypatch):
     """That includes the results that depend on what the connection has run."""
     require_history("1.4")
     unpack_source("1.4", tmp_path)
-    logs = [compare(tmp_path, seed, [topic], rounds=4).log for seed, topic in enumerate(TOPICS)]
+    logs = [  # version 5 refuses a statement with a new flag, so most topics go without them
+        compare(tmp_path, seed, [topic], rounds=4, has_new_flags=topic in ("triggers", "renames")).log
+        for seed, topic in enumerate(TOPICS)
+    ]
     monkeypatch.undo()
 
     environment = os.environ | {"PYTHONPATH": os.pathsep.join([str(tmp_path), str(ROOT)])}

@@ -7,6 +7,7 @@ import re
 from dataclasses import dataclass
 
 from octopii.sql.engine import quick, quick_rules, refusals
+from octopii.sql.flags import FLAGS
 
 VALUE_BYTES = 48 << 10
 RESULT_BYTES = 128 << 10
@@ -39,6 +40,8 @@ class Topic:
 
     schema: list[str]
     actions: list[str | tuple[str, ...]]
+    flag_rate: float = 0.01
+    """The chance that a flag of the connection changes before a statement."""
 
 
 def draw_parameters(rng, sql):
@@ -184,6 +187,53 @@ _SCHEMA_CHANGES = Topic(
     ],
 )
 
+_READ_FLAGS = "SELECT *, :id FROM pragma_recursive_triggers, pragma_legacy_alter_table"
+
+_TRIGGERS = Topic(
+    [
+        "CREATE TABLE chain (id INTEGER PRIMARY KEY, n)",
+        "CREATE TABLE removed (id)",
+        "CREATE TABLE faulty (id INTEGER PRIMARY KEY)",
+        "CREATE TRIGGER grow AFTER UPDATE ON chain WHEN new.n % 5 BEGIN "
+        "UPDATE chain SET n = n + 1 WHERE id = new.id; END",
+        "CREATE TRIGGER note_it AFTER DELETE ON chain BEGIN INSERT INTO removed VALUES (old.id); END",
+        "CREATE TRIGGER endless AFTER INSERT ON removed WHEN new.id = 4 BEGIN INSERT INTO removed VALUES (4); END",
+        "CREATE TRIGGER invalid AFTER DELETE ON faulty BEGIN DELETE FROM absent; END",
+    ],
+    [
+        "REPLACE INTO chain VALUES (:id, :id2)",
+        "UPDATE chain SET n = :id WHERE id = :id2",
+        "UPDATE OR REPLACE chain SET id = :id WHERE id = :id2",
+        "REPLACE INTO faulty VALUES (:id)",
+        "DELETE FROM chain WHERE id = :id",
+        _READ_FLAGS,
+        (*(Special(f"PRAGMA {name} = ''") for name in FLAGS), _READ_FLAGS),
+    ],
+    flag_rate=0.2,
+)
+
+_RENAMES = Topic(
+    [
+        "CREATE TABLE pet (id INTEGER PRIMARY KEY, name)",
+        "CREATE TABLE toy (pet REFERENCES pet, CHECK (toy.pet != 3))",
+        "CREATE TABLE bowl (size)",
+        "CREATE INDEX large_bowl ON bowl (size) WHERE bowl.size > 2",
+        "CREATE VIRTUAL TABLE tag USING fts5(a)",
+        "CREATE VIEW pets AS SELECT * FROM pet",
+        "CREATE TRIGGER fed AFTER INSERT ON pet BEGIN INSERT INTO bowl VALUES (new.id); END",
+    ],
+    [
+        *(
+            (f"ALTER TABLE {old} RENAME TO {new}", f"SELECT *, :id FROM {new}")
+            for name in ("pet", "toy", "bowl", "tag")
+            for old, new in ((name, f"{name}2"), (f"{name}2", name))
+        ),
+        ("CREATE TABLE copy (id INTEGER PRIMARY KEY, name)", "DROP TABLE pet", "ALTER TABLE copy RENAME TO pet"),
+        ("INSERT INTO pet (name) VALUES (:word)", "INSERT INTO toy VALUES (:id)", "SELECT *, :id FROM pets"),
+    ],
+    flag_rate=0.2,
+)
+
 
 def _pragmas():
     for name in sorted(refusals._SCHEMA_PRAGMAS):
@@ -193,7 +243,9 @@ def _pragmas():
     for name in sorted(refusals._REPLICATED_PRAGMAS):
         yield f"PRAGMA {name} = 1", f"PRAGMA {name}", f"SELECT *, :id FROM pragma_{name}"
         yield f"SELECT *, :id FROM pragma_{name}", f"PRAGMA {name} = 0"
-    for name in sorted(refusals._READABLE_PRAGMAS | refusals._FILE_PRAGMAS | {"data_version"}):
+    for name in sorted(
+        {*refusals._READABLE_PRAGMAS, *refusals._FILE_PRAGMAS, *refusals._BUILD_PRAGMAS, "data_version"}
+    ):
         yield tuple(map(Special, (f"PRAGMA {name}", f"PRAGMA temp.{name}", f"SELECT *, :id FROM pragma_{name}")))
 
 
@@ -304,6 +356,8 @@ TOPICS = {
     "limits": _LIMITS,
     "functions": _FUNCTIONS,
     "schema changes": _SCHEMA_CHANGES,
+    "triggers": _TRIGGERS,
+    "renames": _RENAMES,
     "pragmas": _PRAGMAS,
     "built-in tables": _BUILT_IN_TABLES,
     "fts3": _fts4("three", "fts3"),

@@ -39,6 +39,7 @@ class QuickRules:
         # On a read-only connection, SQLite would leave the triggers out.
         self._connection: Any = apsw.Connection(path, flags=apsw.SQLITE_OPEN_READWRITE, statementcachesize=0)
         self._connection.config(apsw.SQLITE_DBCONFIG_ENABLE_FKEY, 1)
+        self._connection.execute("PRAGMA recursive_triggers=ON")  # then a REPLACE reports the triggers for DELETE
         # The garbage collector may close this connection last, on a thread that must not wait for the disk.
         self._connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
         virtual = self._connection.execute("SELECT 1 FROM sqlite_schema WHERE type = 'table' AND rootpage = 0")

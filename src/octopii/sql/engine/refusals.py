@@ -11,8 +11,10 @@ import apsw
 
 from octopii.sql.engine.connection_state import AUTOMERGE_ROW_ID, ConnectionState
 from octopii.sql.engine.ranking import bm25
+from octopii.sql.flags import FLAGS
 from octopii.sql.messages import Parameters, Value
 from octopii.sql.tokens import first_word, tokens
+from octopii.version import FEWER_REFUSALS_VERSION, PRAGMAS_VERSION
 
 MAX_ROW_ID: Final = 2**63 - 1
 
@@ -37,13 +39,16 @@ _SCHEMA_PRAGMAS: Final = frozenset({
 # Settings that are part of the file, or end with the transaction.
 _REPLICATED_PRAGMAS: Final = frozenset({"application_id", "defer_foreign_keys", "user_version"})
 
-# Settings that can be read, and have one value in a cluster.
+# Settings that can be read, and have the same value on all members.
 _READABLE_PRAGMAS: Final = frozenset({
     "encoding", "foreign_keys", "journal_mode", "page_size", "read_uncommitted", "recursive_triggers", "synchronous",
 })  # fmt: skip
 
 # Numbers that describe the file of one member. A snapshot, for example, has another `schema_version`.
 _FILE_PRAGMAS: Final = frozenset({"freelist_count", "page_count", "schema_version"})
+
+# What else differs between members. Libraries read these to learn what SQLite can do.
+_BUILD_PRAGMAS: Final = frozenset({"auto_vacuum", "compile_options", "max_page_count", "module_list", "pragma_list"})
 
 # For each date function, the number of arguments before its modifiers.
 _DATE_FUNCTIONS: Final = {"date": 1, "datetime": 1, "julianday": 1, "strftime": 2, "time": 1, "unixepoch": 1}
@@ -64,6 +69,7 @@ class Refusals:
         self._has_functions = False
         self._state: ConnectionState | None = None
         self._sql = ""
+        self._cluster_version = 1
         self.reason: str = ""
         self.is_lifted: bool = False
         """Whether everything is permitted, for statements of this program."""
@@ -95,14 +101,16 @@ class Refusals:
             )
         connection.authorizer = self._authorize
 
-    def begin(self, sql: str, word: str, parameters: Parameters, *, refuses_less: bool) -> None:
+    def begin(self, sql: str, word: str, parameters: Parameters, cluster_version: int) -> None:
         """Begin a statement, whose first word is `word`. Raises `apsw.AuthError` if its text is refused."""
         self._sql = sql
+        self._cluster_version = cluster_version
         self.reason = ""
         self.wrote_max_row_id = False
         if word == "vacuum":
             self._refuse("VACUUM is refused: SQLite uses free pages again, and a backup can be compacted")
-        if _may_use_dates(sql) and _uses_local_time(sql, parameters, only_modifiers=refuses_less):
+        only_modifiers = cluster_version >= FEWER_REFUSALS_VERSION
+        if _may_use_dates(sql) and _uses_local_time(sql, parameters, only_modifiers=only_modifiers):
             self._refuse("the modifiers 'localtime' and 'utc' are refused: use UTC, and convert it in your program")
 
     def check_prepared(self, cursor: apsw.Cursor) -> None:
@@ -137,7 +145,7 @@ class Refusals:
             return apsw.SQLITE_IGNORE  # dumps begin with it, and it has no effect on a database that exists
         if action == apsw.SQLITE_PRAGMA and (one, database) == ("data_version", "main") and self._is_asked_by_fts5():
             return apsw.SQLITE_OK
-        reason = self._check(action, one or "", two or "", (database or "").lower() == "temp", by or "")
+        reason = self._check(action, one or "", two, (database or "").lower() == "temp", by or "")
         if reason:
             self.reason = reason
             return apsw.SQLITE_DENY
@@ -149,11 +157,12 @@ class Refusals:
             return False
         return first_word(self._sql) not in ("pragma", "explain")
 
-    def _check(self, action: int, one: str, two: str, is_temporary: bool, by: str) -> str:
-        if action == apsw.SQLITE_FUNCTION:
-            return self._check_function(two.lower())
+    def _check(self, action: int, one: str, two: str | None, is_temporary: bool, by: str) -> str:
         if action == apsw.SQLITE_PRAGMA:
             return self._check_pragma(one.lower(), two, is_temporary)
+        two = two or ""
+        if action == apsw.SQLITE_FUNCTION:
+            return self._check_function(two.lower())
         if action == apsw.SQLITE_TRANSACTION:
             return "refused: a transaction begins and ends with calls of the connection"
         if action in (apsw.SQLITE_ATTACH, apsw.SQLITE_DETACH):
@@ -191,7 +200,12 @@ class Refusals:
             return _only_in_autocommit(f"{name}()")
         return ""
 
-    def _check_pragma(self, name: str, value: str, is_temporary: bool) -> str:
+    def _check_pragma(self, name: str, value: str | None, is_temporary: bool) -> str:
+        has_all_pragmas = self._cluster_version >= PRAGMAS_VERSION
+        if name in FLAGS and has_all_pragmas:
+            if value is None:  # an empty value would turn the flag off
+                return ""
+            return f"PRAGMA {name} is refused in this form: run PRAGMA {name}=ON or OFF, with a client of 1.5 or later"
         if name == "data_version" and name not in self._sql.lower():
             return ""  # FTS5 asks for it
         if name in ("integrity_check", "quick_check"):
@@ -200,7 +214,8 @@ class Refusals:
             return ""
         if name in _REPLICATED_PRAGMAS and not is_temporary:
             return ""
-        if name in _FILE_PRAGMAS and not value:
+        reads_build = name in _BUILD_PRAGMAS and value is None and has_all_pragmas
+        if reads_build or (name in _FILE_PRAGMAS and not value):
             return _only_in_autocommit(f"PRAGMA {name}") if self._is_replicated else ""
         return f"PRAGMA {name} is refused: it concerns one connection of one member; leave it out"
 

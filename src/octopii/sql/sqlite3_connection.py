@@ -1,0 +1,122 @@
+"""The connection of `connect(..., transactions="sqlite3")`, for libraries that take a `sqlite3.Connection`.
+
+autocommit                   a transaction begins                         commit() and rollback()
+LEGACY_TRANSACTION_CONTROL   as `isolation_level` says                    end it
+False                        at once; its first statement takes the turn  end it, and begin the next
+True                         only at BEGIN or SAVEPOINT                   do nothing
+"""
+
+import _thread
+import sqlite3
+import sys
+from contextlib import closing, suppress
+from functools import cache
+from typing import Any
+
+import apsw
+
+from octopii.base.units import Duration
+from octopii.client.api.calls import Calls
+from octopii.sql.client.connection_base import check_isolation_level
+from octopii.sql.client.transactions import LEGACY_TRANSACTION_CONTROL
+from octopii.sql.connection_classes import Connection
+from octopii.sql.stand_in import call_timeout, warn_of_function
+
+
+class Sqlite3Connection(Connection):
+    """A locking connection that passes `isinstance(connection, sqlite3.Connection)`, and follows Python 3.12."""
+
+    _closes_client = False  # for `__del__`, if an argument is refused
+
+    def __init__(self, calls: Calls, *, autocommit: int | None, timeout: Duration | None, **options: Any) -> None:
+        super().__init__(calls, transactions="locking", autocommit=None, timeout=call_timeout(timeout), **options)
+        self._runner.is_stand_in = True
+        self._isolation_level = None if self._runner.autocommit else self._runner.isolation_level
+        self.autocommit = LEGACY_TRANSACTION_CONTROL if autocommit is None else autocommit
+
+    def __del__(self) -> None:
+        """Libraries often just drop a connection. The collector may have interrupted the client, so do not wait."""
+        if self._closes_client and not sys.is_finalizing():
+            with suppress(sqlite3.ProgrammingError, RuntimeError):  # it is closed, or the program is ending
+                self._runner.check_open()
+                _thread.start_new_thread(self.close, ())
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        return sqlite3.Connection
+
+    @property
+    def autocommit(self) -> Any:
+        """True, False or `LEGACY_TRANSACTION_CONTROL`. Setting True commits, and setting False begins a transaction."""
+        return self._runner.sqlite3_autocommit
+
+    @autocommit.setter
+    def autocommit(self, autocommit: int) -> None:
+        if not isinstance(autocommit, bool) and autocommit != LEGACY_TRANSACTION_CONTROL:
+            raise ValueError(f"autocommit has to be True, False or LEGACY_TRANSACTION_CONTROL (-1), not {autocommit!r}")
+        self._runner.check_open()
+        self._runner.sqlite3_autocommit = autocommit
+        self._update_mode()
+        if autocommit is True:
+            super().commit()
+        elif autocommit is False and not self.in_transaction:
+            self.execute("BEGIN")
+
+    @property
+    def isolation_level(self) -> str | None:
+        """Says which statements begin a transaction, unless `autocommit` is True or False."""
+        return self._isolation_level
+
+    @isolation_level.setter
+    def isolation_level(self, level: str | None) -> None:
+        self._isolation_level = None if level is None else check_isolation_level(level)
+        self._update_mode()
+        if level is None:
+            self.commit()
+
+    def _update_mode(self) -> None:
+        needs_begin = self.autocommit != LEGACY_TRANSACTION_CONTROL or self._isolation_level is None
+        self._runner.set_mode(autocommit=needs_begin, isolation_level=self._isolation_level or "")
+
+    def commit(self) -> None:
+        """Commit the transaction, unless `autocommit` is True."""
+        self._runner.check_open()
+        if self.autocommit is False:
+            self.executescript("COMMIT; BEGIN")  # no other thread can run a statement between these
+        elif self.autocommit is not True:
+            super().commit()
+
+    def rollback(self) -> None:
+        """Drop the transaction, unless `autocommit` is True."""
+        self._runner.check_open()
+        if self.autocommit is False:
+            self.executescript("ROLLBACK; BEGIN")
+        elif self.autocommit is not True:
+            super().rollback()
+
+    def create_function(self, name: str, *_arguments: object, **_options: object) -> None:
+        """Accept a function, but never call it. A statement that needs it fails, unless the nodes have its name."""
+        self._runner.client_functions.add(name.lower())
+        if name.lower() in _built_in_functions():
+            warn_of_function(name)
+
+    create_aggregate = create_window_function = create_function
+
+    def create_collation(self, name: str, _compare: object, /) -> None:
+        """Accept a collation, but never call it. A statement that needs it fails."""
+        if name.lower() in ("binary", "nocase", "rtrim"):
+            raise sqlite3.NotSupportedError(f"the nodes' collation {name} cannot be replaced: sort in your program")
+
+
+def drop_file_options(options: dict[str, Any]) -> None:
+    """Remove the arguments of `sqlite3.connect` that no client takes. That function passes them to its `factory`."""
+    options.pop("uri", None)
+    factory = options.pop("factory", None)
+    if isinstance(factory, type) and factory is not sqlite3.Connection:
+        raise TypeError(f"{factory.__name__} can only open a file: leave factory out, and wrap the connection instead")
+
+
+@cache
+def _built_in_functions() -> set[str]:
+    with closing(apsw.Connection("")) as connection:
+        return {"regexp", *connection.execute("SELECT name FROM pragma_function_list").get}

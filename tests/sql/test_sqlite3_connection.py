@@ -1,0 +1,234 @@
+"""`transactions="sqlite3"`, and `autocommit` on other connections. test_like_sqlite3.py has random programs."""
+
+import sqlite3
+import warnings
+from contextlib import closing
+from functools import partial
+
+import pytest
+from sqlalchemy import create_engine, exc
+
+from octopii import sql
+from octopii.testing.cluster import LocalCluster
+from tests.waiting import wait_until
+
+LEGACY = -1
+INSERT = "INSERT INTO payment VALUES (1)"
+
+
+class Payments(sql.SqliteStateMachine):
+    sql_functions = (sql.Function("cents", lambda amount: 100 * amount, arguments=1),)
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    """One node for all tests."""
+    with LocalCluster(Payments, nodes=1, directory=tmp_path_factory.mktemp("sql")) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def count(cluster):
+    """Empties the table. The function returns the number of its committed rows."""
+    with closing(sql.connect(cluster.client, autocommit=True)) as db:
+        db.executescript("CREATE TABLE IF NOT EXISTS payment (amount); DELETE FROM payment")
+        yield lambda: db.execute("SELECT count(*) FROM payment").fetchone()[0]
+
+
+@pytest.fixture
+def db(cluster, count):
+    """A stand-in."""
+    with closing(sql.connect(cluster.client, transactions="sqlite3")) as db:
+        yield db
+
+
+@pytest.fixture(params=["optimistic", "locking", "SQLAlchemy"])
+def connect_as_released(cluster, request):
+    """Opens a kind of connection that release 1.4 has."""
+    if request.param != "SQLAlchemy":
+        return partial(sql.connect, cluster.client, transactions=request.param)
+    return partial(create_engine("sqlite+octopii://unused?transactions=locking").dialect.connect, cluster.client)
+
+
+def test_stand_in_passes_for_a_connection_of_sqlite3(db):
+    """Libraries check its class and its mode."""
+    assert isinstance(db.cursor().connection, sqlite3.Connection)
+    assert (db.autocommit, db.isolation_level, db.in_transaction) == (LEGACY, "", False)
+
+
+@pytest.mark.parametrize(("autocommit", "rows", "is_open"), [(LEGACY, 0, False), (False, 0, True), (True, 1, False)])
+def test_autocommit_decides_what_a_rollback_undoes(cluster, count, autocommit, rows, is_open):
+    """These are the three values of Python 3.12."""
+    with closing(sql.connect(cluster.client, transactions="sqlite3", autocommit=autocommit)) as db:
+        db.execute(INSERT)
+        db.rollback()
+        assert (count(), db.in_transaction, db.autocommit) == (rows, is_open, autocommit)
+
+
+def test_autocommit_true_commits_the_open_transaction(db, count):
+    """The next statement is a transaction of its own."""
+    db.execute(INSERT)
+    db.autocommit = True
+    db.execute(INSERT)
+    assert count() == 2
+
+
+def test_autocommit_false_keeps_a_script_in_its_transaction(db, count):
+    """Only the legacy mode commits before a script."""
+    db.autocommit = False
+    db.executescript(f"{INSERT}; {INSERT}")
+    assert count() == 0
+    db.commit()
+    assert count() == 2
+
+
+def test_autocommit_false_holds_no_turn_between_transactions(cluster, db, count):
+    """Otherwise an idle connection would stop all writers."""
+    db.autocommit = False
+    with db:
+        db.execute(INSERT)
+    sql.connect(cluster.client, autocommit=True, busy_timeout=0).execute(INSERT)
+    assert count() == 2
+
+
+def test_autocommit_false_has_a_transaction_after_an_error_of_the_cluster(db, count, monkeypatch):
+    """The program rolls back and repeats its statements, which must not be committed one by one."""
+
+    async def fail(*_arguments):
+        raise sql.SerializationFailure
+
+    db.autocommit = False
+    db.execute(INSERT)
+    monkeypatch.setattr("octopii.sql.client.sender.StatementSender.commit", fail)
+    with pytest.raises(sql.SerializationFailure):
+        db.commit()
+    db.rollback()
+    db.execute(INSERT)
+    assert count() == 0
+
+
+@pytest.mark.parametrize("value", [0, 1, None, "yes"])
+def test_autocommit_takes_no_other_value(db, value):
+    """Neither does that of `sqlite3`."""
+    with pytest.raises(ValueError, match="True, False or LEGACY_TRANSACTION_CONTROL"):
+        db.autocommit = value
+
+
+def test_vacuum_in_a_transaction_has_the_error_of_a_file(db):
+    """The transaction stays open."""
+    db.execute(INSERT)
+    with pytest.raises(sql.OperationalError, match="cannot VACUUM from within a transaction"):
+        db.execute("VACUUM")
+    assert db.in_transaction
+
+
+@pytest.mark.filterwarnings("error")
+def test_function_of_the_program_fails_only_the_statement_that_calls_it(db):
+    """The remedy has been followed for the second function."""
+    for name in ("euros", "cents"):
+        db.create_function(name, 1, abs)
+    with pytest.raises(sql.OperationalError, match="add it to the nodes' sql_functions"):
+        db.execute("SELECT euros(1)")
+    assert db.execute("SELECT cents(1)").fetchall() == [(100,)]
+
+
+@pytest.mark.parametrize("name", ["LOWER", "regexp"])
+def test_function_that_would_replace_a_built_in_one_warns(db, name):
+    """Statements would silently use the other one."""
+    with pytest.warns(RuntimeWarning, match="is not called") as caught:
+        db.create_function(name, 1, abs)
+    assert caught[0].filename == __file__
+
+
+def test_collation_of_the_program_is_never_silently_ignored(db):
+    """It can be defined, unless the nodes have its name."""
+    db.create_collation("reverse", max)
+    with pytest.raises(sql.OperationalError, match="no such collation"):
+        db.execute("SELECT 'a' < 'b' COLLATE reverse")
+    with pytest.raises(sql.NotSupportedError, match="cannot be replaced"):
+        db.create_collation("NOCASE", max)
+
+
+def test_connect_can_be_the_factory_of_sqlite3(cluster, count):
+    """That reaches libraries which open the connection themselves."""
+    factory = partial(sql.connect, transactions="sqlite3")
+    with closing(sqlite3.connect(cluster.addresses[1], timeout=0, uri=True, factory=factory)) as db, db:
+        db.execute(INSERT)
+    assert count() == 1
+
+
+def test_subclass_of_a_connection_is_refused_as_factory(cluster):
+    """Its methods would be missing."""
+    with pytest.raises(TypeError, match="leave factory out"):
+        sql.connect(cluster.client, transactions="sqlite3", factory=type("Logged", (sqlite3.Connection,), {}))
+
+
+def test_dropped_stand_in_closes_its_client(cluster, count):
+    """Programs for a file often open a connection for each request, and never close it."""
+    db = sql.connect(cluster.addresses[1], transactions="sqlite3")
+    db.execute(INSERT)
+    loop = db._calls._driver.loop
+    del db
+    wait_until(loop.is_closed)
+    assert count() == 0
+
+
+def test_connect_async_points_to_aiosqlite():
+    """There is no stand-in for asyncio."""
+    with pytest.raises(ValueError, match="aiosqlite"):
+        sql.connect_async("127.0.0.1:1", transactions="sqlite3")
+
+
+def test_url_cannot_ask_for_this_stand_in(cluster):
+    """The dialect would call its transactions serializable."""
+    with pytest.raises(exc.ArgumentError, match="transactions=locking"):
+        create_engine(f"sqlite+octopii://{cluster.addresses[1]}?transactions=sqlite3").connect()
+
+
+def test_released_connection_warns_that_the_legacy_argument_means_true(connect_as_released, count):
+    """It keeps that meaning."""
+    with pytest.warns(RuntimeWarning, match="undoes nothing"), closing(connect_as_released(autocommit=LEGACY)) as db:
+        db.execute(INSERT)
+    assert count() == 1
+
+
+def test_released_connection_warns_that_the_legacy_attribute_means_true(connect_as_released, count):
+    """With the remedy, the second row is rolled back."""
+    with closing(connect_as_released()) as db:
+        with pytest.warns(RuntimeWarning, match="set isolation_level instead"):
+            db.autocommit = LEGACY
+        db.execute(INSERT)
+        db.isolation_level = ""
+        db.execute(INSERT)
+        db.rollback()
+    assert count() == 1
+
+
+def test_released_connection_warns_that_autocommit_does_not_commit(connect_as_released, count):
+    """The warning points at the program."""
+    with closing(connect_as_released()) as db:
+        db.execute(INSERT)
+        with pytest.warns(RuntimeWarning, match=r"call commit\(\) first") as caught:
+            db.autocommit = True
+    assert (count(), caught[0].filename) == (0, __file__)
+
+
+def test_released_connection_does_not_warn_after_a_commit(connect_as_released, count):
+    """That is the remedy."""
+    with closing(connect_as_released()) as db, warnings.catch_warnings(record=True, action="always") as caught:
+        db.execute(INSERT)
+        db.commit()
+        db.autocommit = True
+        db.execute(INSERT)
+    assert count() == 2
+    assert not [each for each in caught if each.category is RuntimeWarning]
+
+
+def test_ping_of_a_pool_leaves_no_transaction_for_autocommit_to_join(cluster, count):
+    """The pool would roll the row back."""
+    engine = create_engine(f"sqlite+octopii://{cluster.addresses[1]}", pool_pre_ping=True)
+    engine.connect().close()
+    with engine.execution_options(isolation_level="AUTOCOMMIT").connect() as connection:
+        connection.exec_driver_sql(INSERT)
+    engine.dispose()
+    assert count() == 1
