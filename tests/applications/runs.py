@@ -37,6 +37,10 @@ def scenario(name, min_count):
     return Run("scenario", f"application_scenarios {name}", min_count, has_three_nodes=True)
 
 
+def library(name, min_count, run_name="scenario"):
+    return Run(run_name, f"application_libraries {name}", min_count, has_three_nodes=True)
+
+
 PYTEST = "pytest -p application_plugin -p no:cacheprovider -q --tb=short --color=no"
 
 WAGTAIL_TESTS = """
@@ -108,6 +112,8 @@ JUPYTERHUB = [
 
 MLFLOW = [migrations("mlflow", 140), scenario("mlflow", 85)]
 
+PEEWEE = [library("peewee-migrations", 24, "migrations"), library("peewee", 13)]
+
 APPLICATIONS = [
     Application("wagtail", WAGTAIL, uses_django=True, needs_source=False),
     Application("django-allauth", ALLAUTH, uses_django=True, needs_source=True),
@@ -115,4 +121,7 @@ APPLICATIONS = [
     Application("optuna", OPTUNA, uses_django=False, needs_source=True),
     Application("jupyterhub", JUPYTERHUB, uses_django=False, needs_source=False),
     Application("mlflow-skinny", MLFLOW, uses_django=False, needs_source=False),
+    Application("peewee", PEEWEE, uses_django=False, needs_source=False),
+    Application("sqlite-utils", [library("sqlite-utils", 16)], uses_django=False, needs_source=False),
+    Application("aiosqlite", [library("aiosqlite", 5)], uses_django=False, needs_source=False),
 ]
