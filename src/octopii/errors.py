@@ -390,9 +390,8 @@ class TtlTooShort(CommandError, ValueError):
 
 
 class StoreFull(CommandError):
-    """The built-in store has no room for a write. `limit` is "keys", "size_bytes", "leases" or
-    "lease_keys"; for jobs, "jobs", "job_bytes", "tasks" or "workers".
-    """
+    """The built-in store has no room for a write. `limit` is "keys", "size_bytes", "leases" or "lease_keys"; for jobs,
+    "jobs", "job_bytes", "tasks", "workers" or "rate_keys"."""
 
     def __init__(self, message: str, *, limit: str) -> None:
         super().__init__(message)
@@ -400,7 +399,7 @@ class StoreFull(CommandError):
 
 
 class RevisionCompacted(CommandError):
-    """The changes after a revision are no longer kept. Those after revision `oldest` are: read the keys again."""
+    """The changes are no longer kept. Only changes after revision `oldest` are available, so read the keys again."""
 
     def __init__(self, message: str, *, oldest: int) -> None:
         super().__init__(message)
@@ -408,7 +407,7 @@ class RevisionCompacted(CommandError):
 
 
 class FutureRevision(CommandError, ValueError):
-    """The store has not reached this revision. `newest` is its own."""
+    """The store has not reached this revision. `newest` is its current revision."""
 
     def __init__(self, message: str, *, newest: int) -> None:
         super().__init__(message)

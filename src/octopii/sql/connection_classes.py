@@ -59,8 +59,8 @@ class Connection(ConnectionBase):
         choose one: pass `task.options(idempotency_key=name)`, and later call `client.jobs.find(task, name)`.
 
         Raises `TypeError` for wrong arguments, and `TooLarge`. If the cluster refuses a job, the commit rolls the whole
-        transaction back. It raises `IntegrityError` for an idempotency key that was used with other arguments,
-        `OperationalError` for a full queue, and `NotSupportedError` before cluster version 3.
+        transaction back. It raises `IntegrityError` for an idempotency key that was used with other arguments, and
+        `OperationalError` for a full queue.
         """
         return blocking(TransactionRunner.enqueue)(self._runner, encode_job(task, args, kwargs))
 
@@ -106,7 +106,10 @@ class Connection(ConnectionBase):
 
 
 class AsyncConnection(ConnectionBase):
-    """The same for asyncio. Tasks may share it, and then share its transaction."""
+    """A connection to the database of a cluster, for asyncio. Tasks may share it, and then share its transaction.
+
+    It has the methods and attributes of `Connection`. Await every method except `cursor`.
+    """
 
     def cursor(self) -> AsyncCursor:
         """Return a new cursor."""

@@ -46,8 +46,9 @@ class Accumulator(Protocol):
 class Function:
     """An SQL function. It gets and returns None, int, float, str or bytes.
 
-    `arguments` is their number, or -1 for any. With `takes_context`, the function gets a `FunctionContext` before them,
-    and cannot be part of an index or a generated column. Raises `TypeError` or `ValueError` for wrong fields.
+    `arguments` is the number of arguments, or -1 for any. With `takes_context`, the function first gets a
+    `FunctionContext`, and cannot be part of an index or a generated column. Raises `TypeError` or `ValueError` for
+    wrong fields.
     """
 
     name: str

@@ -15,7 +15,7 @@ class PendingJob:
         self.task: Final = task
         """The name of the task."""
         self.id: int | None = None
-        """None until the commit has returned, and for good after a rollback or a commit with an unknown outcome."""
+        """The id of the job after the commit. It stays None after a rollback, or if the outcome is unknown."""
 
     def __repr__(self) -> str:
         return f"<{'uncommitted job' if self.id is None else f'job {self.id}'} of {self.task}>"
