@@ -294,7 +294,7 @@ PROFILES: dict[str, Profile] = {
         settings=SICK_SETTINGS | {"rolling_deploys": True},
     ),
     "chaos": Profile(
-        summary="all kinds of faults together",
+        summary="many kinds of faults together",
         rates=_scaled(CONNECTIVITY, 0.175)
         | _scaled(CRASHES, 0.2)
         | _scaled(DISKS, 0.2)
