@@ -34,7 +34,7 @@ from octopii.sql.client.channel import Channel
 from octopii.sql.exceptions import error_from_call
 from octopii.wire.failures import error_from_failure, failure_from_error
 from octopii.worker import scheduler, worker
-from tests.reference import PAGE
+from tests.documents import ROOT
 from tests.waiting import wait_until
 
 PUBLIC = {
@@ -55,8 +55,8 @@ def test_only_errors_that_pass_by_themselves_are_retryable():
 
 def test_the_reference_has_every_exception_once():
     """That includes those of locks, jobs and the log."""
-    text = PAGE.read_text(encoding="utf-8")
-    assert [name for name in PUBLIC if text.count(f"\n| `{name}` |") != 1] == []
+    text = (ROOT / "docs/api/errors.md").read_text(encoding="utf-8")
+    assert [name for name in PUBLIC if text.count(f"autoexception:: {name}\n") != 1] == []
 
 
 @pytest.mark.parametrize("kind", BASES)
