@@ -1,4 +1,4 @@
-"""`recursive_triggers` and `legacy_alter_table` belong to one connection. tests/sql/differential has random cases."""
+"""Flags such as `recursive_triggers` belong to one connection. tests/sql/differential has random cases."""
 
 import sqlite3
 from contextlib import closing
@@ -13,7 +13,7 @@ from octopii.sql.messages import Counters, Execute, Failure, Statement, encode
 from octopii.testing.cluster import LocalCluster
 from tests.sql.member import Member
 
-NAMES = ["legacy_alter_table", "recursive_triggers"]
+NAMES = ["legacy_alter_table", "query_only", "recursive_triggers"]
 RECURSIVE = encode_flags({"recursive_triggers"})
 ON = "PRAGMA recursive_triggers = on"
 OFF = "PRAGMA recursive_triggers = off"
@@ -41,6 +41,7 @@ SCRIPTS = {
     "rollback": ["BEGIN", REPLACE, ON, "ROLLBACK", "PRAGMA recursive_triggers", REPLACE, COUNT],
     "table function": [ON, *["SELECT * FROM pragma_recursive_triggers", OFF] * 2],
     "with like": [ON, "PRAGMA case_sensitive_like = 1", "BEGIN", REPLACE, OFF, "SELECT 'A' LIKE 'a'", "COMMIT", COUNT],
+    "query_only": ["PRAGMA query_only = 1", "PRAGMA query_only", COUNT, COUNT, "BEGIN", COUNT, "SAVEPOINT s", "COMMIT"],
     "rebuild": REBUILD,
     "rebuild in a transaction": ["BEGIN", *REBUILD, "COMMIT", "SELECT * FROM pets"],
 }
@@ -68,6 +69,17 @@ def test_flags_have_the_effect_that_they_have_on_a_file(db, name):
         plain.executescript(SCHEMA)
         for each in SCRIPTS[name]:
             assert db.execute(each).fetchall() == plain.execute(each).fetchall(), each
+
+
+@pytest.mark.parametrize("begin", ["", "BEGIN"])
+@pytest.mark.parametrize("write", ["DELETE FROM pet", "WITH a AS (SELECT 1) DELETE FROM pet", "PRAGMA user_version=1"])
+def test_query_only_refuses_a_write_until_it_is_turned_off(db, begin, write):
+    """The error is that of a file."""
+    db.executescript(f"PRAGMA query_only = ON; {begin}")
+    with pytest.raises(sql.OperationalError, match="attempt to write a readonly database"):
+        db.execute(write)
+    assert db.execute(COUNT).fetchall() == [(0,)]
+    db.executescript(f"PRAGMA query_only = OFF; {write}")
 
 
 def test_flag_does_not_reach_another_connection(cluster, db):

@@ -1,7 +1,10 @@
 """`transactions="sqlite3"`, and `autocommit` on other connections. test_like_sqlite3.py has random programs."""
 
+import asyncio
+import ctypes
 import sqlite3
 import warnings
+from array import array
 from contextlib import closing
 from functools import partial
 
@@ -10,6 +13,7 @@ from sqlalchemy import create_engine, exc
 
 from octopii import sql
 from octopii.testing.cluster import LocalCluster
+from tests.documents import blocks
 from tests.waiting import wait_until
 
 LEGACY = -1
@@ -54,6 +58,33 @@ def test_stand_in_passes_for_a_connection_of_sqlite3(db):
     """Libraries check its class and its mode."""
     assert isinstance(db.cursor().connection, sqlite3.Connection)
     assert (db.autocommit, db.isolation_level, db.in_transaction) == (LEGACY, "", False)
+
+
+def test_row_factory_applies_to_the_rows_that_are_left(db):
+    """With aiosqlite, programs get their cursor only after the statement has run."""
+
+    def fetch(db):
+        cursor = db.cursor(sqlite3.Cursor).execute("VALUES (1), (2), (3), (4)")
+        assert isinstance(cursor, sqlite3.Cursor)
+        for factory in (None, sqlite3.Row, lambda _, row: list(row), None):
+            cursor.row_factory = factory
+            row = cursor.fetchone()
+            yield type(row), row[0]
+
+    with closing(sqlite3.connect("")) as plain:
+        assert list(fetch(db)) == list(fetch(plain))
+
+
+def test_fetchmany_with_a_negative_size_returns_all_rows(db):
+    """So does that of Python 3.12."""
+    assert db.execute("VALUES (1), (2)").fetchmany(-1) == [(1,), (2,)]
+
+
+@pytest.mark.parametrize("parameters", [(ctypes.c_int * 1)(7), [array("f", [1.5])]], ids=["row", "value"])
+def test_array_can_be_the_parameters_or_one_of_them(db, parameters):
+    """Like those of NumPy, the first is no `Sequence`, and the second is no `bytes`."""
+    with closing(sqlite3.connect("")) as plain:
+        assert db.execute("SELECT ?", parameters).fetchall() == plain.execute("SELECT ?", parameters).fetchall()
 
 
 @pytest.mark.parametrize(("autocommit", "rows", "is_open"), [(LEGACY, 0, False), (False, 0, True), (True, 1, False)])
@@ -155,6 +186,24 @@ def test_connect_can_be_the_factory_of_sqlite3(cluster, count):
     with closing(sqlite3.connect(cluster.addresses[1], timeout=0, uri=True, factory=factory)) as db, db:
         db.execute(INSERT)
     assert count() == 1
+
+
+def test_airflow_hooks_of_the_manual_ignore_the_url_of_the_file(cluster, count):
+    """Airflow calls them with these arguments."""
+
+    async def insert(engine):
+        async with engine.begin() as connection:
+            await connection.exec_driver_sql(INSERT)
+        await engine.dispose()
+
+    hooks = {}
+    exec(blocks("docs/sql.md", "py")[0].replace("10.0.0.1,10.0.0.2:5001", cluster.addresses[1]), hooks)
+    asyncio.run(insert(hooks["create_async_metadata_engine"]("sqlite://", connect_args={})))
+    engine = hooks["create_metadata_engine"]("sqlite://", engine_args={}, connect_args={})
+    with engine.begin() as connection:
+        connection.exec_driver_sql(INSERT)
+    engine.dispose()
+    assert count() == 2
 
 
 def test_subclass_of_a_connection_is_refused_as_factory(cluster):

@@ -14,9 +14,13 @@ from octopii.version import CASE_SENSITIVE_LIKE_VERSION, CLUSTER_VERSION, PRAGMA
 LIKE_FLAG: Final = "case_sensitive_like"
 """SQLite can neither read nor undo this flag, so it has rules of its own (`engine/like.py`)."""
 
+QUERY_ONLY: Final = "query_only"
+"""Members enforce this flag themselves. In SQLite, it would also stop their own statements, such as BEGIN IMMEDIATE."""
+
 FLAGS: Final = {
     LIKE_FLAG: CASE_SENSITIVE_LIKE_VERSION,
     "legacy_alter_table": PRAGMAS_VERSION,
+    QUERY_ONLY: PRAGMAS_VERSION,
     "recursive_triggers": PRAGMAS_VERSION,
 }
 """The cluster version that each flag needs. They precede a statement in this order."""

@@ -17,10 +17,38 @@ import apsw
 
 from octopii.base.units import Duration
 from octopii.client.api.calls import Calls
-from octopii.sql.client.connection_base import check_isolation_level
+from octopii.sql.client.connection_base import RowFactory, check_isolation_level
 from octopii.sql.client.transactions import LEGACY_TRANSACTION_CONTROL
 from octopii.sql.connection_classes import Connection
+from octopii.sql.cursors import Cursor
+from octopii.sql.messages import Row
 from octopii.sql.stand_in import call_timeout, warn_of_function
+
+
+class Sqlite3Cursor(Cursor):
+    """A cursor that passes `isinstance(cursor, sqlite3.Cursor)`."""
+
+    description = None  # `row_factory` is set first
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        return sqlite3.Cursor
+
+    @property
+    def row_factory(self) -> RowFactory | None:
+        """Converts the rows that have not been fetched yet."""
+        return self._row_factory
+
+    @row_factory.setter
+    def row_factory(self, factory: RowFactory | None) -> None:
+        self._row_factory = factory
+        if self.description:
+            self._convert = None if factory is None else self._bind(factory)
+            self._set_rows(self._unconverted_rows)
+
+    def fetchmany(self, size: int | None = None) -> list[Row]:
+        """Return the next rows, or all of them for a negative size."""
+        return self.fetchall() if size is not None and size < 0 else super().fetchmany(size)
 
 
 class Sqlite3Connection(Connection):
@@ -77,6 +105,13 @@ class Sqlite3Connection(Connection):
     def _update_mode(self) -> None:
         needs_begin = self.autocommit != LEGACY_TRANSACTION_CONTROL or self._isolation_level is None
         self._runner.set_mode(autocommit=needs_begin, isolation_level=self._isolation_level or "")
+
+    def cursor(self, factory: object = sqlite3.Cursor) -> Cursor:
+        """Return a new cursor."""
+        if factory is not sqlite3.Cursor:
+            raise TypeError("a subclass of sqlite3.Cursor works only on a file: leave it out, and use row_factory")
+        self._runner.check_open()
+        return Sqlite3Cursor(self)
 
     def commit(self) -> None:
         """Commit the transaction, unless `autocommit` is True."""

@@ -16,7 +16,7 @@ from octopii.machine_api.quick import query_quickly
 from octopii.sql import pages, uploads
 from octopii.sql.client.open_transaction import OpenTransaction
 from octopii.sql.engine import database, quick, reads
-from octopii.sql.flags import FLAGS, LIKE_FLAG, encode_flags, split_flags
+from octopii.sql.flags import FLAGS, LIKE_FLAG, QUERY_ONLY, encode_flags, split_flags
 from octopii.sql.messages import (
     Applied,
     Commit,
@@ -180,6 +180,8 @@ class Comparison:
         counters = Counters(*rng.choices(range(3), k=3)) if is_first else None
         # Seldom, because a change makes SQLite compile its cached statements again.
         self._flags ^= {name for name in FLAGS if name != LIKE_FLAG and rng.random() < self._flag_rate}
+        if not sql.startswith(("INSERT", "REPLACE", "UPDATE", "DELETE", "ALTER")) or rng.random() < 0.5:
+            self._flags.discard(QUERY_ONLY)  # plain SQLite would also refuse to write what FTS5 has buffered
         print(f"{sql:.200} {parameters!r:.100} {counters or ''} {sorted(self._flags)}")
         return Statement(encode_flags(self._flags) + sql, parameters, isinstance(sql, Special), counters)
 

@@ -244,7 +244,7 @@ def _pragmas():
         yield f"PRAGMA {name} = 1", f"PRAGMA {name}", f"SELECT *, :id FROM pragma_{name}"
         yield f"SELECT *, :id FROM pragma_{name}", f"PRAGMA {name} = 0"
     for name in sorted(
-        {*refusals._READABLE_PRAGMAS, *refusals._FILE_PRAGMAS, *refusals._BUILD_PRAGMAS, "data_version"}
+        {*refusals._READABLE_PRAGMAS, *refusals._FILE_PRAGMAS, *refusals._BUILD_PRAGMAS, *FLAGS, "data_version"}
     ):
         yield tuple(map(Special, (f"PRAGMA {name}", f"PRAGMA temp.{name}", f"SELECT *, :id FROM pragma_{name}")))
 

@@ -11,7 +11,7 @@ import apsw
 
 from octopii.sql.engine.connection_state import AUTOMERGE_ROW_ID, ConnectionState
 from octopii.sql.engine.ranking import bm25
-from octopii.sql.flags import FLAGS
+from octopii.sql.flags import FLAGS, QUERY_ONLY
 from octopii.sql.messages import Parameters, Value
 from octopii.sql.tokens import first_word, tokens
 from octopii.version import FEWER_REFUSALS_VERSION, PRAGMAS_VERSION
@@ -73,6 +73,8 @@ class Refusals:
         self.reason: str = ""
         self.is_lifted: bool = False
         """Whether everything is permitted, for statements of this program."""
+        self.is_query_only: bool = False
+        """Whether the statement has that flag."""
         self.wrote_max_row_id: bool = False
         """Whether the statement has written `MAX_ROW_ID`, after which SQLite chooses row ids at random."""
         self.as_in_1_0: bool = True
@@ -114,7 +116,10 @@ class Refusals:
             self._refuse("the modifiers 'localtime' and 'utc' are refused: use UTC, and convert it in your program")
 
     def check_prepared(self, cursor: apsw.Cursor) -> None:
-        """Raise `apsw.AuthError` if the prepared statement may not run."""
+        """Raise an `apsw.Error` if the prepared statement may not run."""
+        if self.is_query_only and not (cursor.is_readonly or cursor.is_explain):
+            self.reason = "attempt to write a readonly database"
+            raise apsw.exception_for(apsw.SQLITE_READONLY)
         if cursor.is_explain == 1 and self._is_replicated:
             self._refuse(_only_in_autocommit("EXPLAIN without QUERY PLAN"))
 
@@ -203,7 +208,8 @@ class Refusals:
     def _check_pragma(self, name: str, value: str | None, is_temporary: bool) -> str:
         has_all_pragmas = self._cluster_version >= PRAGMAS_VERSION
         if name in FLAGS and has_all_pragmas:
-            if value is None:  # an empty value would turn the flag off
+            # An empty value would turn the flag off. And SQLite's own `query_only` is not that of the client.
+            if value is None and name != QUERY_ONLY:
                 return ""
             return f"PRAGMA {name} is refused in this form: run PRAGMA {name}=ON or OFF, with a client of 1.5 or later"
         if name == "data_version" and name not in self._sql.lower():
