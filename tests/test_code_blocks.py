@@ -29,6 +29,10 @@ TESTED_BY = {
         "client.election": "test_the_readme_s_three_processes_serve_its_client",
         "from inventory import": "test_the_readme_s_three_processes_serve_its_client",
     },
+    "docs/sql.md": {
+        "def create_metadata_engine": "test_airflow_hooks_of_the_manual_ignore_the_url_of_the_file",
+        "import peewee": "test_libraries_of_the_manual_write_to_the_cluster",
+    },
     "docs/workers.md": {
         "def lifespan": "test_a_worker_runs_in_a_lifespan",
         "isolation_scope": "test_sentry_gets_the_exception_and_only_the_data_of_its_job",

@@ -7,11 +7,12 @@ import pytest
 
 from octopii import sql
 from octopii.sql.client import sender
+from octopii.sql.engine.database import MAX_RECURSION_DEPTH
 from octopii.sql.engine.quick_rules import QuickRules
 from octopii.sql.flags import encode_flags
 from octopii.sql.messages import Counters, Execute, Failure, Statement, encode
 from octopii.testing.cluster import LocalCluster
-from tests.sql.member import Member
+from tests.sql.member import Member, execute
 
 NAMES = ["legacy_alter_table", "query_only", "recursive_triggers"]
 RECURSIVE = encode_flags({"recursive_triggers"})
@@ -98,6 +99,36 @@ def test_cluster_version_5_refuses_the_flag(name, run):
     member.environment.cluster_version = 5
     text = f"PRAGMA {name} is refused: it concerns one connection of one member; leave it out"
     assert run(member, encode_flags({name}) + "SELECT 1") == Failure(sqlite3.SQLITE_AUTH, text)
+
+
+def test_cluster_version_5_keeps_its_refusal_of_a_pragma_about_the_build():
+    """The text is a replicated result."""
+    member = Member()
+    member.environment.cluster_version = 5
+    assert member.execute("PRAGMA compile_options").message.endswith("leave it out")
+
+
+@pytest.mark.parametrize("value", ["1", "''"])
+@pytest.mark.parametrize("name", NAMES)
+def test_member_refuses_a_flag_as_a_statement(name, value):
+    """It would change the connection that all clients share."""
+    assert "is refused in this form" in Member().execute(f"PRAGMA {name} = {value}").message
+
+
+def test_recursion_of_triggers_has_a_limit():
+    """A statement within the limit succeeds."""
+    trigger = "CREATE TRIGGER down AFTER INSERT ON t WHEN new.n > 1 BEGIN INSERT INTO t VALUES (new.n - 1); END"
+    member = Member("CREATE TABLE t (n)", trigger)
+    assert member.execute(f"{RECURSIVE}INSERT INTO t VALUES ({MAX_RECURSION_DEPTH})").row_count == 1
+    assert "trigger" in member.execute(f"{RECURSIVE}INSERT INTO t VALUES ({MAX_RECURSION_DEPTH + 1})").message
+
+
+def test_cascade_without_the_flag_keeps_the_limit_of_sqlite():
+    """Another connection has used the flag just before."""
+    chain = "WITH n(i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM n LIMIT 500) INSERT INTO t SELECT i, i - 1 FROM n"
+    member = Member("CREATE TABLE t (id INTEGER PRIMARY KEY, parent REFERENCES t ON DELETE CASCADE)", RECURSIVE + chain)
+    member.state_machine.apply(execute("DELETE FROM t WHERE id = 1"))
+    assert member.read("SELECT * FROM t").rows == []
 
 
 def test_migration_stops_before_its_drop_until_the_cluster_is_upgraded(cluster, monkeypatch):

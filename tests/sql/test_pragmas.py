@@ -74,7 +74,7 @@ def test_settings_of_the_connection_have_every_spelling(db, form):
 
 
 @pytest.mark.parametrize("name", [*WITHOUT_EFFECT, "legacy_file_format"])
-def test_setting_without_an_effect_on_results_takes_both_values(db, name):
+def test_setting_that_a_program_can_do_without_takes_both_values(db, name):
     """Libraries send these when they connect."""
     assert_as_on_a_file(db, [f"PRAGMA {name} = ON", f"PRAGMA {name} = OFF"])
 

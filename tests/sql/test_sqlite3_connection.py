@@ -9,7 +9,7 @@ from contextlib import closing
 from functools import partial
 
 import pytest
-from sqlalchemy import create_engine, exc
+from sqlalchemy import StaticPool, create_engine, exc
 
 from octopii import sql
 from octopii.testing.cluster import LocalCluster
@@ -138,6 +138,31 @@ def test_autocommit_false_has_a_transaction_after_an_error_of_the_cluster(db, co
     assert count() == 0
 
 
+@pytest.mark.parametrize("refused", ["SELECT CAST(x'ff' AS TEXT)", f"INSERT INTO payment (rowid) VALUES ({2**63 - 1})"])
+def test_autocommit_false_commits_no_half_of_a_lost_transaction(db, count, refused):
+    """On a file, these statements would not end it. A `with` block follows the remedy."""
+    db.autocommit = False
+    db.execute(INSERT)
+    with pytest.raises(sql.DatabaseError):
+        db.execute(refused)
+    with pytest.raises(sql.OperationalError, match="roll it back"):
+        db.execute(INSERT)
+    with pytest.raises(sql.OperationalError, match="roll it back"), db:
+        pass
+    with db:
+        db.execute(INSERT)
+    assert count() == 1
+
+
+def test_autocommit_false_leaves_an_idle_connection_usable_after_a_fork(db, count):
+    """Its transaction has nothing that the parent could commit too."""
+    db.autocommit = False
+    db.leave_to_parent()
+    with db:
+        db.execute(INSERT)
+    assert count() == 1
+
+
 @pytest.mark.parametrize("value", [0, 1, None, "yes"])
 def test_autocommit_takes_no_other_value(db, value):
     """Neither does that of `sqlite3`."""
@@ -146,8 +171,8 @@ def test_autocommit_takes_no_other_value(db, value):
 
 
 def test_vacuum_in_a_transaction_has_the_error_of_a_file(db):
-    """The transaction stays open."""
-    db.execute(INSERT)
+    """The transaction stays open, even an empty one."""
+    db.executemany(INSERT, [])
     with pytest.raises(sql.OperationalError, match="cannot VACUUM from within a transaction"):
         db.execute("VACUUM")
     assert db.in_transaction
@@ -186,6 +211,24 @@ def test_connect_can_be_the_factory_of_sqlite3(cluster, count):
     with closing(sqlite3.connect(cluster.addresses[1], timeout=0, uri=True, factory=factory)) as db, db:
         db.execute(INSERT)
     assert count() == 1
+
+
+@pytest.mark.integration
+def test_libraries_of_the_manual_write_to_the_cluster(cluster, count):
+    """`make applications` compares them with a file."""
+
+    async def insert():
+        async with names["async_db"] as db:
+            await db.executescript(INSERT)
+
+    pytest.importorskip("peewee")
+    names = {}
+    exec(blocks("docs/sql.md", "py")[1].replace("10.0.0.1:5001,10.0.0.2:5001", cluster.addresses[1]), names)
+    asyncio.run(insert())
+    with closing(names["tables"]) as tables, names["models"] as models:
+        tables["payment"].insert({"amount": 1})
+        models.execute_sql(INSERT)
+    assert count() == 3
 
 
 def test_airflow_hooks_of_the_manual_ignore_the_url_of_the_file(cluster, count):
@@ -281,3 +324,14 @@ def test_ping_of_a_pool_leaves_no_transaction_for_autocommit_to_join(cluster, co
         connection.exec_driver_sql(INSERT)
     engine.dispose()
     assert count() == 1
+
+
+@pytest.mark.parametrize("scheme", ["octopii", "sqlite+octopii"])
+def test_ping_of_a_shared_connection_commits_nothing(cluster, count, scheme):
+    """A `StaticPool` gives out a connection that is in use."""
+    engine = create_engine(f"{scheme}://{cluster.addresses[1]}", pool_pre_ping=True, poolclass=StaticPool)
+    with engine.connect() as first:
+        first.exec_driver_sql(INSERT)
+        engine.connect().close()
+    engine.dispose()
+    assert count() == 0

@@ -129,6 +129,15 @@ class Sqlite3Connection(Connection):
         elif self.autocommit is not True:
             super().rollback()
 
+    def __exit__(self, *error: Any) -> None:
+        """Commit, or roll back after an exception. That includes any exception of the commit."""
+        try:
+            super().__exit__(*error)
+        except sqlite3.Error:
+            if self.in_transaction:
+                self.rollback()
+            raise
+
     def create_function(self, name: str, *_arguments: object, **_options: object) -> None:
         """Accept a function, but never call it. A statement that needs it fails, unless the nodes have its name."""
         self._runner.client_functions.add(name.lower())
