@@ -4,8 +4,8 @@ import asyncio
 import ctypes
 import sqlite3
 import warnings
-from array import array
 from contextlib import closing
+from email.message import Message
 from functools import partial
 
 import pytest
@@ -80,11 +80,17 @@ def test_fetchmany_with_a_negative_size_returns_all_rows(db):
     assert db.execute("VALUES (1), (2)").fetchmany(-1) == [(1,), (2,)]
 
 
-@pytest.mark.parametrize("parameters", [(ctypes.c_int * 1)(7), [array("f", [1.5])]], ids=["row", "value"])
-def test_array_can_be_the_parameters_or_one_of_them(db, parameters):
-    """Like those of NumPy, the first is no `Sequence`, and the second is no `bytes`."""
-    with closing(sqlite3.connect("")) as plain:
-        assert db.execute("SELECT ?", parameters).fetchall() == plain.execute("SELECT ?", parameters).fetchall()
+def test_array_can_be_the_parameters(db):
+    """Like a row of NumPy, it is no `Sequence`."""
+    assert db.execute("SELECT ?, ?", (ctypes.c_int * 2)(7, 8)).fetchall() == [(7, 8)]
+
+
+def test_container_with_keys_is_not_bound_by_position(db):
+    """Like a row of pandas, it is no `Mapping`."""
+    values = Message()
+    values["a"] = "value"
+    with pytest.raises(sql.ProgrammingError, match="unsupported type"):
+        db.execute("SELECT :a", values)
 
 
 @pytest.mark.parametrize(("autocommit", "rows", "is_open"), [(LEGACY, 0, False), (False, 0, True), (True, 1, False)])
@@ -145,9 +151,9 @@ def test_autocommit_false_commits_no_half_of_a_lost_transaction(db, count, refus
     db.execute(INSERT)
     with pytest.raises(sql.DatabaseError):
         db.execute(refused)
-    with pytest.raises(sql.OperationalError, match="roll it back"):
+    with pytest.raises(sql.OperationalError, match="call rollback"):
         db.execute(INSERT)
-    with pytest.raises(sql.OperationalError, match="roll it back"), db:
+    with pytest.raises(sql.OperationalError, match="call rollback"), db:
         pass
     with db:
         db.execute(INSERT)

@@ -134,8 +134,7 @@ class Sqlite3Connection(Connection):
         try:
             super().__exit__(*error)
         except sqlite3.Error:
-            if self.in_transaction:
-                self.rollback()
+            self.rollback()
             raise
 
     def create_function(self, name: str, *_arguments: object, **_options: object) -> None:
