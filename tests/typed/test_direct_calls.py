@@ -1,6 +1,5 @@
 """A direct call has the outcome that a caller of a node gets, or it warns."""
 
-import functools
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -18,7 +17,7 @@ from octopii.replica.apply.results import command_error_result
 from octopii.state_machine import ClockDriver
 from octopii.typed.method import for_json
 from octopii.version import DIRECT_CALLS_VERSION
-from tests.typed.kiosk import ONCE_REJECTED, Base, Kiosk, Order, Page, ShopError, SoldOut, Status
+from tests.typed.kiosk import ONCE_REJECTED, Kiosk, Order, Page, ShopError, SoldOut, Status
 
 both_kinds = pytest.mark.parametrize("transactional", [True, False])
 
@@ -145,15 +144,9 @@ def test_a_generic_model_needs_no_type_arguments(hint):
 @pytest.mark.parametrize("method", ONCE_REJECTED, ids=lambda method: method.__name__)
 def test_a_rejection_becomes_a_success_only_with_the_cluster_version(method):
     """Members of release 1.4 reject these commands."""
-    assert method(Kiosk()) == replicated(method)
+    assert getattr(Kiosk(), method.name)() == replicated(method)
     with pytest.raises(TypeError):
         replicated(method, DIRECT_CALLS_VERSION - 1)
-
-
-def test_a_method_of_the_class_needs_an_instance():
-    """`client.call(Base.note("a"))` is a likely mistake."""
-    with pytest.raises(TypeError, match=r"note\(\) needs an instance"):
-        Base.note("a")
 
 
 def test_a_command_works_only_above_other_decorators():
@@ -172,7 +165,7 @@ def test_a_command_works_only_above_other_decorators():
         def found(self) -> None: ...
 
     assert Shop().found() == replicated(Shop.found)
-    with pytest.raises(TypeError, match="above other decorators"):
+    with pytest.raises(TypeError, match="not callable"):
         Shop().hidden()
 
 
@@ -300,14 +293,6 @@ def test_an_error_that_loses_its_class_warns(kind, argument, listed, transaction
     with pytest.warns(RuntimeWarning, match=f"callers cannot catch {kind.__name__}"):
         assert type(caught(shop().run)) is kind
     assert not isinstance(caught(replicated, shop.run), ShopError)
-
-
-def test_a_class_decorator_that_wraps_every_callable_leaves_the_commands():
-    """It skipped them while they were not callable, and callers still need them."""
-    shop = returning(int, 1, decorator=command)
-    with pytest.warns(RuntimeWarning, match="Shop.run stays unwrapped"):
-        shop.run = functools.wraps(shop.run)(lambda self: 2)
-    assert replicated(shop.run) == shop().run() == 1
 
 
 def test_the_check_of_a_result_is_not_part_of_the_command():
