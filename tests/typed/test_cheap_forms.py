@@ -1,6 +1,8 @@
 """The cheap forms under "Cost" in docs/typed-state.md do not grow with the container, unlike their originals."""
 
 import gc
+import json
+import subprocess
 import sys
 import tracemalloc
 from collections import OrderedDict
@@ -10,6 +12,7 @@ import pytest
 
 from bench.typed_state import Case, Job
 from octopii import CommandError
+from tests.tidy import ROOT
 
 LIST = list[Job], "[Job(n) for n in range(size)]"
 DICT = dict[int, Job], "{n: Job(n) for n in range(size)}"
@@ -69,10 +72,17 @@ def grows(container, body):
     return lines > few_lines or allocated > few_bytes + 1000 * 4
 
 
-@pytest.mark.slow_variants
-@pytest.mark.parametrize("name", FORMS)
-def test_only_the_cheap_form_is_independent_of_the_size(name):
+@pytest.mark.slow
+def test_only_the_cheap_forms_are_independent_of_the_size():
     """If an original becomes cheap, it can leave the manual."""
-    container, original, cheap = FORMS[name]
-    assert not grows(container, cheap)
-    assert grows(container, original)
+    # In this process, tracemalloc would also count what the threads of pytest and of earlier tests allocate.
+    output = subprocess.check_output([sys.executable, "-m", "tests.typed.test_cheap_forms"], cwd=ROOT)
+    assert json.loads(output) == {name: {"original grows": True, "cheap form grows": False} for name in FORMS}
+
+
+if __name__ == "__main__":
+    growth = {
+        name: {"original grows": grows(container, original), "cheap form grows": grows(container, cheap)}
+        for name, (container, original, cheap) in FORMS.items()
+    }
+    json.dump(growth, sys.stdout)
