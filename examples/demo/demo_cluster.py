@@ -162,14 +162,15 @@ class DemoCluster:
         """With `has_status_page`, each node serves one, if octopii[http] is installed."""
         self._on_log_line = on_log_line
         directory = directory.absolute()
-        addresses = dict(enumerate(free_addresses(3), 1))
+        free = free_addresses(6)  # in one call, because a second call could return the same ports
+        addresses = dict(enumerate(free[:3], 1))
         config = directory / "settings.toml"
         config.write_text(SETTINGS, encoding="utf-8")
         inherited = filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
         path = os.pathsep.join(map(os.path.abspath, [str(program_directory), *inherited]))
         environment = {**os.environ, "PYTHONPATH": path, "PYTHONDONTWRITEBYTECODE": "1"}
         has_status_page = has_status_page and all(map(importlib.util.find_spec, HTTP_PACKAGES))
-        pages = free_addresses(len(addresses)) if has_status_page else []
+        pages = free[3:] if has_status_page else []
         self.status_pages: list[str] = [f"http://{page}/" for page in pages]
         self.nodes: dict[int, DemoNode] = {}
         for node_id, address in addresses.items():

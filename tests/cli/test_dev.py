@@ -403,6 +403,13 @@ def test_a_directory_that_is_not_its_own_is_left_alone(tmp_path):
     assert os.listdir(tmp_path / NAME) == ["node"]
 
 
+def test_node_and_page_never_get_the_same_port(tmp_path, monkeypatch):
+    """The first port is still held while the second is chosen."""
+    monkeypatch.chdir(tmp_path)
+    (address,) = free_addresses(1)
+    assert "another --http" in one_line(invoke("dev", "--bind", address, "--http", address))
+
+
 def test_what_prevents_a_start_is_named_before_any_data_is_deleted(tmp_path, monkeypatch):
     """That may be another run, an address in use, or a program that does not exist."""
     monkeypatch.chdir(tmp_path)

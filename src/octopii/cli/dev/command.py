@@ -60,7 +60,9 @@ def dev(
             contextlib.closing(DevDirectory()) as directory,
             _notice_socket() as notices,
         ):
-            bind, http = _free_address(bind, "--bind"), _free_address(http, "--http")
+            with contextlib.ExitStack() as probes:  # both stay open, or they could get the same port
+                bind = _free_address(bind, "--bind", probes)
+                http = _free_address(http, "--http", probes)
             next(changes)  # from here on, no change is missed
             if reset:
                 directory.reset()
@@ -145,12 +147,13 @@ def _notice_socket() -> Iterator[socket.socket]:
         yield notices
 
 
-def _free_address(address: str, option: str) -> str:
+def _free_address(address: str, option: str, probes: contextlib.ExitStack) -> str:
     """Return the address with its actual port, which then stays the same through all restarts."""
     try:
         host, port = parse_address(address)
-        with socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
-            return f"{address.rpartition(':')[0]}:{probe.getsockname()[1]}"
+        probe = socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
+        probes.enter_context(probe)
+        return f"{address.rpartition(':')[0]}:{probe.getsockname()[1]}"
     except ValueError as error:
         raise ConfigError(f"{option}: {error}") from None
     except OSError as error:
