@@ -13,9 +13,6 @@ A program may have `settings` for its nodes. With `has_archive`, its data includ
 With `earlier_releases`, each of these first writes one round to the same directories, which needs the git history.
 With `python`, the name of the program has that version, whichever Python runs it. None of this applies to the samples
 of `write_deploys.py`.
-
-The members stop one by one. If two of them compare their digests after the third has stopped, which a busy host makes
-likely, `test_replay` finds other digests of writes on that member. Write the data again then.
 """
 
 import contextlib
@@ -32,7 +29,7 @@ from unittest import mock
 
 from octopii import BlockingClient, OctopiiRuntime
 from octopii.walrus import Walrus
-from tests.releases.all_programs import HAS_1_2, PROGRAMS
+from tests.releases.all_programs import HAS_1_2, HAS_1_4, PROGRAMS
 from tests.releases.commits import MissingHistory, check_history, unpack_source
 from tests.releases.programs import IS_0_1, ROUNDS, VERSION, read_log, write_log
 from tests.releases.write_deploys import WRITERS
@@ -105,6 +102,8 @@ def write_cluster(program, directory, ending):
             nodes[1].transfer_leader(3)
             save = ["snapshot", "save", "--cluster", nodes[3].address, directory / "backup"]
             subprocess.run([sys.executable, "-m", "octopii.cli" if IS_0_1 else "octopii", *save], check=True)
+            if HAS_1_4:  # the members stop one by one, and one that missed a comparison would keep different digests
+                until_stopped.enter_context(mock.patch("octopii.replica.cluster.maintenance.LeaderMaintenance.tick"))
         values = program.read(nodes[2])
         if HAS_1_2 and ending == "killed":
             time.sleep(CHECKPOINT_SECONDS)
