@@ -9,6 +9,7 @@ from tests.releases import programs
 HAS_1_2 = not programs.VERSION.startswith(("0.", "1.0.", "1.1."))
 HAS_1_3 = HAS_1_2 and not programs.VERSION.startswith("1.2.")
 HAS_1_4 = HAS_1_3 and not programs.VERSION.startswith("1.3.")
+HAS_1_5 = HAS_1_4 and not programs.VERSION.startswith("1.4.")
 
 PROGRAMS = dict(programs.PROGRAMS)
 if HAS_1_2:
@@ -23,3 +24,7 @@ if HAS_1_4:
     from tests.releases import programs_1_4
 
     PROGRAMS |= programs_1_4.PROGRAMS
+if HAS_1_5:
+    from tests.releases import programs_1_5
+
+    PROGRAMS |= programs_1_5.PROGRAMS
