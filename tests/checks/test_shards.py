@@ -10,7 +10,7 @@ from collections import Counter
 import pytest
 
 from tests.applications.runs import APPLICATIONS
-from tests.checks.shards import GATE, INTEGRATION, SHARDS, TABLES, find_part, matches
+from tests.checks.shards import GATE, INTEGRATION, SHARDS, TABLES, VARIANTS, find_part, matches
 from tests.integration.software import CONDA_PACKAGES, PACKAGES
 from tests.tidy import ROOT
 
@@ -92,6 +92,17 @@ def test_each_entry_of_a_table_names_tests_that_exist(target):
     entries = [entry for part in TABLES[target].values() for entry in part.entries]
     assert len(entries) == len(set(entries))
     assert [entry for entry in entries if not any(matches(entry, test) for test in tests)] == []
+
+
+@pytest.mark.integration
+@with_all_tests
+def test_gate_keeps_a_case_of_each_test_with_variants():
+    """Otherwise a renamed parameter would silently move all cases into the shard."""
+    entries = [entry for variants in VARIANTS.values() for entry in variants]
+    cases = {test for test in marked("integration") if any(matches(entry, test) for entry in entries)}
+    kept = cases & selected_by(f"make integration PART={GATE}")
+    assert kept < cases
+    assert {test.partition("[")[0] for test in kept} == {test.partition("[")[0] for test in cases}
 
 
 @pytest.mark.integration

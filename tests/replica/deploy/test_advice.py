@@ -89,7 +89,7 @@ def rolled_back_after_a_halt(count):
     return cluster
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize(("count", "on_all"), [(1, False), (2, False), (3, False), (2, True)])
 def test_a_rollback_after_a_command_has_halted_all_nodes_needs_one_skip(count, on_all):
     """The bad program has to run once more, because it has acknowledged the commands before that one.

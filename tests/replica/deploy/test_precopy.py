@@ -53,7 +53,7 @@ def deployed(rollout):
     return rollout
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "options",
     [
@@ -119,7 +119,7 @@ def test_record_travels_in_several_entries():
     assert deployed(Rollout(settings=settings, a=padded("a"), b=padded("b"))).has_copied
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("price", "further", "reason"),
     [
@@ -172,7 +172,7 @@ def test_standby_does_not_halt_at_a_statement_of_the_active_program(caplog):
     assert "raises OSError" in caplog.text
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("module", "limit", "value", "logged"),
     [
@@ -317,7 +317,7 @@ def test_next_program_alone_rebuilds_the_state_from_the_log(unsaved):
     unsaved.finish()
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize(("code", "price"), [("b", abs), ("c", abs), ("c", str)])
 def test_accepted_replay_keeps_the_orders_of_the_earlier_program(unsaved, code, price):
     """That holds for a third program too, and an SQL function that differs does not block this way out."""

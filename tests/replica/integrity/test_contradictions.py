@@ -53,7 +53,7 @@ def choose_the_majority(cluster):
     return 90, [90, 90], {}
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize("snapshots", [{}, {"snapshots": 2, "log_keep_entries": 0}], ids=["log", "snapshots"])
 @pytest.mark.parametrize("remedy", [go_back, finish_the_change, choose_the_majority])
 def test_remedy_leaves_a_cluster_that_needs_no_flag(remedy, snapshots):
@@ -314,7 +314,7 @@ def leave_behind(cluster, *, restarts=True):
         start(cluster, 3, 90)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize("remedy", [go_back, finish_the_change, choose_the_majority])
 def test_halted_member_keeps_its_state_behind_a_trimmed_log(remedy, restarts):
