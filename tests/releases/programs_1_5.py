@@ -122,11 +122,14 @@ SCHEMA = [
     "CREATE TABLE books (author REFERENCES authors)",
     "CREATE VIRTUAL TABLE titles USING fts4(title)",
     "CREATE VIRTUAL TABLE texts USING fts5(text, content='', contentless_delete=1)",
+    "CREATE TABLE steps (n)",
+    "CREATE VIEW all_steps AS SELECT * FROM steps",
 ]
 
 QUERIES = [
     "SELECT * FROM authors",
     "SELECT * FROM books",
+    "SELECT * FROM all_steps",
     "SELECT rowid, title FROM titles WHERE title MATCH 'title'",
     "SELECT rowid FROM texts('text')",
     "SELECT v FROM texts_config WHERE k = 'pgsz'",
@@ -145,6 +148,7 @@ class PragmasAndSearch:
                 for statement in SCHEMA:
                     db.execute(statement)
             cls.write_with_pragmas(db, turn)
+            cls.write_with_flags(db, turn)
             cls.write_full_text(db, turn)
 
     @staticmethod
@@ -157,6 +161,21 @@ class PragmasAndSearch:
         db.execute("COMMIT")
         with pytest.raises(sql.IntegrityError):
             db.execute("INSERT INTO books VALUES (?)", [-turn])
+
+    @staticmethod
+    def write_with_flags(db, turn):
+        db.executescript(f"""
+            BEGIN;
+            CREATE TRIGGER down AFTER INSERT ON steps WHEN new.n BEGIN INSERT INTO steps VALUES (new.n - 1); END;
+            PRAGMA recursive_triggers = ON; INSERT INTO steps VALUES ({turn} + 2);
+            CREATE TABLE copy AS SELECT * FROM steps; DROP TABLE steps;
+            PRAGMA legacy_alter_table = ON; ALTER TABLE copy RENAME TO steps;
+            COMMIT;
+            PRAGMA query_only = ON;
+        """)
+        with pytest.raises(sql.OperationalError, match="readonly"):
+            db.execute("DELETE FROM steps")
+        db.execute("PRAGMA query_only = OFF")
 
     @staticmethod
     def write_full_text(db, turn):
