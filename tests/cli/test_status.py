@@ -48,6 +48,14 @@ def test_a_halted_voter_gets_no_advice_for_a_lost_disk() -> None:
     assert "empty data directory" not in text
 
 
+def test_the_advice_for_a_lost_disk_leaves_out_a_halted_voter() -> None:
+    """Of five voters, one has halted, and another one is down."""
+    leader = node(1, leads=True, conf_state={"voters": [1, 2, 3, 4, 5]})
+    nodes = [leader, node(2), node(3), node(4, failure="MemoryError"), {"id": 5, "error": "connection refused"}]
+    (text,) = quorum_warning(nodes)
+    assert "If the disk of node 5 is lost, replace it" in text
+
+
 class Hungry(TypedStateMachine):
     @command
     def eat(self) -> None:

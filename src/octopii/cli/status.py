@@ -149,8 +149,9 @@ def quorum_warning(nodes: list[Node]) -> list[str]:
         return [f"{text} node {missing}"]
     lost = voters - {node["id"] for node in nodes if "error" not in node}
     removal = f". {removal_advice(min(lost)).capitalize()}" if lost else ""
+    disk = f"the disk of node {min(voters - working - halted)}" if halted else "its disk"
     return [
-        f"{text} node {missing}; if it exits, its log says why. If its disk is lost, replace it: octopii "
+        f"{text} node {missing}; if it exits, its log says why. If {disk} is lost, replace it: octopii "
         "member replace ID --with ID HOST:PORT; with --members, start it with an empty data directory instead" + removal
     ]
 
