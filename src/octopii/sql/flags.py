@@ -36,8 +36,9 @@ def encode_flags(flags: Container[str]) -> str:
 def split_flags(sql: str, cluster_version: int = CLUSTER_VERSION) -> tuple[set[str], str]:
     """Return the flags of a statement, and its text. A flag of a later cluster version remains in the text."""
     flags = set()
-    for name, prefix in _PREFIXES.items():
-        if sql.startswith(prefix) and cluster_version >= FLAGS[name]:
+    for name, first_version in FLAGS.items():
+        prefix = _PREFIXES[name]
+        if sql.startswith(prefix) and cluster_version >= first_version:
             flags.add(name)
             sql = sql.removeprefix(prefix)
     return flags, sql
