@@ -75,6 +75,9 @@ class _PlainTransaction:
         for name in flags ^ self._flags:
             self.connection.execute(f"PRAGMA {name}={name in flags}")
         self._flags = flags
+        # Older versions of SQLite keep the rows that a statement has written before it reaches this limit.
+        depth = database.MAX_RECURSION_DEPTH if "recursive_triggers" in flags else 1000
+        self.connection.limit(apsw.SQLITE_LIMIT_TRIGGER_DEPTH, depth)
         try:
             rows = [self.connection.execute(text, each).fetchall() for each in statement.parameters]
         except apsw.Error as error:
