@@ -94,6 +94,7 @@ CONTROL = (
     "PRAGMA recursive_triggers = ON",
     "PRAGMA recursive_triggers = 0",
 )
+ORPHANS = "FROM part WHERE spare NOTNULL AND spare NOT IN (SELECT id FROM item)"
 STAND_IN_CONTROL = ("PRAGMA foreign_keys = ON", "PRAGMA foreign_keys = OFF")
 HAS_AUTOCOMMIT = sys.version_info >= (3, 12)
 VALUES = (None, 0, 1, 3, -(2**63), 2.5, "", "it's; --", "é\r\n", b"\x00\xff", True)
@@ -227,6 +228,10 @@ def is_locked(path: Path) -> bool:
 def random_steps(rng: random.Random, reference: Program, path: Path, is_stand_in: bool) -> Iterator[tuple[Any, ...]]:
     """Yield steps that fit the state of the reference. The last ones read what was committed."""
     for _ in range(STEPS):
+        # Versions of SQLite disagree on whether a commit fails if it gives an older orphan its parent.
+        is_idle = not any(db.in_transaction for db in reference.connections)
+        if is_idle and reference.connections[0].execute(f"SELECT 1 {ORPHANS}").fetchall():
+            yield "executescript", 0, f"DELETE {ORPHANS}"
         who = rng.randrange(2)
         if reference.connections[1 - who].in_transaction and rng.random() < 0.7:
             who = 1 - who
