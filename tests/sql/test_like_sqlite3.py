@@ -195,6 +195,9 @@ def random_step(rng: random.Random, db: sqlite3.Connection, is_stand_in: bool) -
     script = [random_statement(rng, rng.choice([CHANGES, OTHER_WRITES, CONTROL]))[0] for _ in range(3)]
     level = rng.choice(["", "", None, "DEFERRED", "IMMEDIATE"])
     halfway = db.in_transaction or (db.isolation_level is not None and getattr(db, "autocommit", -1) == -1)
+    # Only the stand-in takes the turn for an `executemany` without rows.
+    fewest = int(db.isolation_level == "IMMEDIATE" and not is_stand_in)
+    rows = [rng.choices(VALUES, k=len(values)) for _ in range(rng.randrange(fewest, 4))]
     weighted = [
         (6, ("execute", change, values)),
         (4, ("execute", *random_statement(rng, READS))),
@@ -202,7 +205,7 @@ def random_step(rng: random.Random, db: sqlite3.Connection, is_stand_in: bool) -
         (5, ("execute", *random_statement(rng, CONTROL))),
         (1, ("count_changes", change, values)),
         (halfway, ("execute", MAY_FAIL_HALFWAY, [rng.choice([2, 3])])),
-        (2 * halfway, ("executemany", change, [rng.choices(VALUES, k=len(values)) for _ in range(rng.randrange(4))])),
+        (2 * halfway, ("executemany", change, rows)),
         (1, ("executescript", ";\n".join(script).replace("?", "';'"))),
         (1, ("with_block", change, values, rng.random() < 0.5)),
         (2, ("commit",)),

@@ -176,6 +176,14 @@ def test_autocommit_takes_no_other_value(db, value):
         db.autocommit = value
 
 
+def test_immediate_executemany_takes_the_turn_before_its_first_row(cluster, db):
+    """A file is locked while the iterator computes that row."""
+    db.isolation_level = "IMMEDIATE"
+    db.executemany(INSERT, [])
+    with pytest.raises(sql.OperationalError, match="database is locked"):
+        sql.connect(cluster.client, autocommit=True, busy_timeout=0).execute(INSERT)
+
+
 def test_vacuum_in_a_transaction_has_the_error_of_a_file(db):
     """The transaction stays open, even an empty one."""
     db.executemany(INSERT, [])
