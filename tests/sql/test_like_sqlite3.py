@@ -109,6 +109,7 @@ class Program:
         with contextlib.closing(connect()) as db:
             db.executescript(SCHEMA)
         self.connections = [connect(), connect()]
+        self.last_outcome = None
 
     def see(self, step: str, who: int, *arguments: Any) -> object:
         """Run a step; returns its result or error, and the state of both connections."""
@@ -120,6 +121,7 @@ class Program:
                 str(error).partition(": the turn to write")[0],
                 getattr(error, "sqlite_errorname", None),
             )
+        self.last_outcome = outcome
         return outcome, [(db.in_transaction, db.isolation_level) for db in self.connections]
 
     def execute(self, who: int, statement: str, values: list[object]) -> object:
@@ -243,6 +245,9 @@ def random_steps(rng: random.Random, reference: Program, path: Path, is_stand_in
             reference.connections[who].execute("SELECT count(*) FROM sqlite_master").fetchall()
             name, *arguments = random_step(rng, reference.connections[who], is_stand_in)
             yield name, who, *arguments
+            if "cannot start a transaction" in str(reference.last_outcome):
+                # Even a refused BEGIN IMMEDIATE locks a file. A cluster gives the turn to the next statement.
+                yield "execute", who, "SELECT 1", []
         elif rng.random() < 0.1 and is_locked(path):
             yield "write_while_locked", who, rng.choice(["DELETE FROM item", "BEGIN IMMEDIATE", "DROP TABLE part"])
         else:
