@@ -17,6 +17,7 @@ from octopii.replica.deploy import phases, switch
 from octopii.replica.deploy.phases import Phase
 from octopii.replica.integrity.resync import Resync
 from octopii.replica.snapshot.snapshotter import Snapshotter
+from octopii.sql.flags import encode_flags
 from octopii.walrus.inspect import ReadOnlyLog
 from octopii.wire.conditions import Conditions, IdempotencyKey
 from tests.replica.deploy.precopies import Rollout, on_bytes, program, select, statements, typed
@@ -103,6 +104,18 @@ def test_idempotency_key_from_a_precopy_keeps_its_result():
     rollout.switch()
     assert rollout.has_copied
     assert [*results, order()] == ["a1000"] * 3
+
+
+@pytest.mark.slow
+def test_precopy_keeps_the_flags_of_a_statement():
+    """REPLACE fires a trigger for DELETE only with `recursive_triggers`."""
+    rollout = Rollout()
+    trigger = "CREATE TRIGGER keep AFTER DELETE ON last BEGIN INSERT INTO gone VALUES (1); END"
+    result(rollout.cluster, statements("CREATE TABLE gone (id)", trigger))
+    rollout.further_statements = [encode_flags({"recursive_triggers"}) + "REPLACE INTO last (rowid) VALUES (1)"]
+    assert deployed(rollout).has_copied
+    for node in rollout.nodes.values():
+        assert select(node.applier.state_machine, "SELECT count(*) FROM gone") == [[len(rollout.sales)]]
 
 
 def padded(mark):
