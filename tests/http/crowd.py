@@ -41,6 +41,8 @@ async def deaf(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> N
 
 async def large(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     """Send a body of a gigabyte until there is a response."""
+    # On a busy host, the server may have sent 408 and closed by now. A write that fails would discard that response.
+    await asyncio.sleep(0.01)
     writer.write(LARGE_BODY)
     while not reader._buffer and not writer.transport.is_closing():  # type: ignore[attr-defined]
         writer.write(bytes(1 << 16))
