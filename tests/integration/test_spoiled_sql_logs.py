@@ -77,6 +77,8 @@ def upgrade_with_the_state_of_the_leader(tills):
     tills.serve([1], PRICE)
     for node in tills.servers:
         wait_for(lambda node=node: tills.status(node)["cluster_version"], CLUSTER_VERSION)
+    for node in (2, 3):
+        tills.serve([node], PRICE)
 
 
 def test_refused_row_is_found_after_the_upgrade(tmp_path):
