@@ -156,7 +156,7 @@ def _config(node_id: int, directory: Path, settings: dict[str, Any]) -> Config:
 
 def _measure(process: Process, log_bytes: Callable[[], int], run: Callable[[], object], at_once: int = 1) -> Measured:
     """Run something once to warm up, and then `REPEATS` times; `at_once` is how many commands it is."""
-    gc.collect()  # or the finalizers of what earlier tests have left would count
+    gc.collect()  # or the finalizers of what earlier rows have left would count
     run()
     process.reset()
     before = log_bytes()

@@ -1,7 +1,8 @@
 """What one command costs, in numbers that are the same on every machine."""
 
-import heapq
+import multiprocessing
 import sys
+from concurrent.futures import ProcessPoolExecutor
 
 import msgspec
 import pytest
@@ -51,10 +52,9 @@ ALLOCATION_FACTOR = 1.06 if sys.version_info >= (3, 13) else 1.0
 @pytest.fixture(scope="module")
 def measured() -> dict[str, Measured]:
     """The cost of each row today."""
-    with pytest.MonkeyPatch.context() as patch:
-        for name, function in vars(heapq).items():  # a typed class of an earlier test may have wrapped them
-            patch.setattr(heapq, name, getattr(function, "__wrapped__", function))
-        return measure_all()
+    # In this process, the allocations of other threads would count, and an earlier test may have wrapped `heapq`.
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
+        return pool.submit(measure_all).result()
 
 
 @pytest.mark.slow
