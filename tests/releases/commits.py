@@ -13,6 +13,7 @@ COMMITS = {
     "1.2": "a5ac11b1",
     "1.3": "60925933",
     "1.4": "11072ac2",
+    "1.5": "6be7233c",
 }
 """The commit of each release, from the oldest to the newest."""
 
