@@ -12,6 +12,7 @@ import pytest
 from tests.applications.runs import APPLICATIONS
 from tests.checks.shards import GATE, INTEGRATION, SHARDS, TABLES, VARIANTS, find_part, matches
 from tests.integration.software import CONDA_PACKAGES, PACKAGES
+from tests.releases.commits import COMMITS, LAST_RELEASE
 from tests.tidy import ROOT
 
 GATE_COMMANDS = re.findall(r'^ +"(make .*)"', (ROOT / ".ci/run").read_text(), re.MULTILINE)
@@ -173,6 +174,13 @@ def test_files_with_whole_deployments_or_other_programs_have_a_shard():
 def test_gate_has_the_main_guarantees(file):
     """These are locks, watches, SQL during a failover, and the data of all releases."""
     assert find_part(INTEGRATION, f"tests/{file}") == GATE
+
+
+@pytest.mark.parametrize("release", list(COMMITS)[-2:])
+def test_gate_upgrades_only_from_the_last_release(release):
+    """The upgrade from the release before it runs in a shard."""
+    test = "tests/integration/test_upgrade_from_1_2.py::test_a_cluster_is_upgraded_goes_back_half_way_and_then_deploys"
+    assert find_part(INTEGRATION, f"{test}[{release}]") == (GATE if release == LAST_RELEASE else "upgrades")
 
 
 def test_commands_name_targets_and_programs_that_exist():
