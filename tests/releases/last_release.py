@@ -1,9 +1,13 @@
-"""Runs the last release's unchanged tests of SQL, Django, workers and clients against the present source:
+"""Runs the last release's unchanged tests against the present source:
 
     python -m tests.releases.last_release [PYTEST ARGUMENTS]
 
-Paths among the arguments are those of the release, and replace `SELECTION`. A failure means that behaviour has changed.
-Restore the behaviour, unless one of the reasons in `accepted_failures.py` applies: then list the test there.
+`SELECTION` has the tests of SQL, Django, workers and clients. `PUBLIC_SELECTION` adds those of the command line, typed
+classes and Walrus, as far as they use only public names; `public_tests.py` has the rule. Paths among the arguments are
+those of the release, and replace both lists, but the rule still applies to the files of `PUBLIC_SELECTION`.
+
+A failure means that behaviour has changed. Restore the behaviour, unless one of the reasons in `accepted_failures.py`
+applies: then list the test there.
 """
 
 import os
@@ -14,20 +18,7 @@ import tempfile
 from pathlib import Path
 
 from tests.releases.commits import LAST_RELEASE, ROOT, MissingHistory, unpack_without_source
-
-PATHS_OF_1_4 = (
-    "tests/node/test_closing.py",
-    "tests/node/test_default_ttl.py",
-    "tests/node/test_elections.py",
-    "tests/node/test_fences.py",
-    "tests/node/test_kv.py",
-    "tests/node/test_leases.py",
-    "tests/node/test_left_threads.py",
-    "tests/node/test_lock*.py",
-    "tests/node/test_registration.py",
-    "tests/node/test_watch.py",
-)
-"""Later releases have these files in tests/client/api. Release 1.4 also has the tests of workers in tests/jobs."""
+from tests.releases.public_tests import find_public_tests
 
 SELECTION = (
     # SQL and Django
@@ -38,6 +29,7 @@ SELECTION = (
     "tests/integration/test_sqlalchemy.py",
     # Jobs and workers
     "tests/jobs/test_*.py",
+    "tests/worker/test_*.py",
     "tests/cli/test_job.py",
     "tests/cli/test_log_output.py",
     "tests/cli/test_worker*.py",
@@ -57,17 +49,17 @@ SELECTION = (
     "tests/node/test_own_mistakes.py",
     "tests/node/test_typed_calls.py",
     "tests/node/test_unreachable.py",
-    # Files whose folder depends on the release
-    *(PATHS_OF_1_4 if LAST_RELEASE == "1.4" else ("tests/worker/test_*.py",)),
 )
+"""All tests of these files run."""
+
+PUBLIC_SELECTION = ("tests/cli/test_*.py", "tests/typed/test_*.py", "tests/walrus/test_*.py")
+"""Of these files, only the tests that `public_tests.py` chooses run, unless `SELECTION` has the file too."""
 
 LEFT_OUT = ("--deselect=tests/client/api/test_many_waiters.py", "--deselect=tests/client/api/test_paused_holders.py")
 """These tests count internal calls, or pause whole processes."""
 
 OPTIONS = ("-n", "3", "--dist=worksteal", "-m", "not heavy", "--randomly-seed=1", "--timeout=900", *LEFT_OUT)
 """The arguments of the command come later, and so override these options."""
-
-PLUGIN = Path(__file__).with_name("accepted_failures.py")
 
 
 def run_python(directory, *arguments, **options):
@@ -87,10 +79,37 @@ def check_installation(directory, source):
         )
 
 
-def run_tests(directory, selection, arguments):
+def find_files(directory, *patterns):
+    """Return the relative paths of the files that match."""
+    return {path.relative_to(directory).as_posix() for pattern in patterns for path in directory.glob(pattern)}
+
+
+def find_public_files(directory, pattern):
+    """Return the files with a public test. The others are never imported, so their internals are free to move."""
+    files = {file for file in find_files(directory, pattern) if find_public_tests(directory, file)}
+    if not files:
+        sys.exit(f"{pattern} matches no public test; correct PUBLIC_SELECTION in tests/releases/last_release.py")
+    return files
+
+
+def install_plugin(directory, name):
+    """Copy a plugin beside the release's tests, and return the options that load it."""
+    shutil.copy(Path(__file__).with_name(f"{name}.py"), directory)
+    return ["-p", name]
+
+
+def run_tests(directory, selection, arguments, public_selection=()):
     """Run the tests in a directory with the accepted failures, and return pytest's exit status."""
-    shutil.copy(PLUGIN, directory)
-    options = ["-p", PLUGIN.stem, "-o", f"testpaths={' '.join(selection)}", "--continue-on-collection-errors"]
+    options = [*install_plugin(directory, "accepted_failures"), "--continue-on-collection-errors"]
+    paths = list(selection)
+    if public_selection:
+        whole = find_files(directory, *selection)
+        public_only = sorted(find_files(directory, *public_selection) - whole)
+        options += [*install_plugin(directory, "public_tests"), "-o", f"public_only={' '.join(public_only)}"]
+        for pattern in public_selection:
+            paths += sorted(find_public_files(directory, pattern) - whole)
+
+    options += ["-o", f"testpaths={' '.join(paths)}"]
     return run_python(directory, "-m", "pytest", *options, *arguments).returncode
 
 
@@ -105,7 +124,7 @@ def main(arguments):
 
         check_installation(directory, ROOT / "src")
         print(f"running the tests of release {LAST_RELEASE} against {ROOT / 'src'}", flush=True)
-        return run_tests(directory, SELECTION, [*OPTIONS, *arguments])
+        return run_tests(directory, SELECTION, [*OPTIONS, *arguments], PUBLIC_SELECTION)
 
 
 if __name__ == "__main__":

@@ -1,11 +1,15 @@
 """The last release's tests run with the present source, and exactly the accepted failures may fail."""
 
+import ast
+import shutil
+
 import pytest
 
 from tests.releases.accepted_failures import AcceptedFailure, Reason
 from tests.releases.commits import COMMITS, LAST_RELEASE, ROOT, unpack_without_source
 from tests.releases.history import require_history
-from tests.releases.last_release import OPTIONS, SELECTION, check_installation, run_tests
+from tests.releases.last_release import OPTIONS, PUBLIC_SELECTION, SELECTION, check_installation, find_files, run_tests
+from tests.releases.public_tests import find_public_tests
 
 OLD_TESTS = """
 import pytest
@@ -46,6 +50,51 @@ def test_origins(tmp_path):
     assert subprocess.check_output(command, env={{}}, text=True) == octopii.__file__
     assert set(tests.__path__) == {{str(Path(__file__).parent)}}
     unpack_source("1.1", tmp_path)
+"""
+
+PRELUDE = """
+import octopii.walrus.reader as reader
+from octopii import sql
+from octopii.sim.filesystem import MemoryFileSystem
+from octopii.walrus import Walrus
+from octopii.walrus.format import SLOT_BYTES
+from octopii.walrus.walrus import Walrus as Defined
+
+SIZES = [SLOT_BYTES]
+
+def forge():
+    return forge() + SIZES
+
+@pytest.fixture
+def forged():
+    return forge()
+
+class Own:
+    def get(self):
+        return self._value
+"""
+
+MIXED_TESTS = """
+import pytest
+
+@pytest.mark.parametrize("number", [1])
+def test_log(number):
+    pass
+
+def test_log_has_slots():
+    from octopii.walrus.format import SLOT_BYTES
+    assert SLOT_BYTES
+
+@pytest.mark.integration
+def test_process():
+    pass
+"""
+
+ONLY_INTERNAL_TESTS = """
+from octopii.a_module_that_has_moved import LIMIT
+
+def test_limit():
+    assert LIMIT
 """
 
 
@@ -127,12 +176,133 @@ def test_an_environment_with_another_source_is_refused(tmp_path):
         check_installation(tmp_path, tmp_path / "src")
 
 
-@pytest.mark.integration
-def test_the_old_tests_get_their_own_helpers_and_the_present_source(tmp_path, monkeypatch):
-    """That holds in a worker and its child process, even if PYTHONPATH leads to the present tests."""
+@pytest.fixture
+def last_release(tmp_path):
+    """The directory with the files of the last release."""
     for release in COMMITS:
         require_history(release)
-    monkeypatch.setenv("PYTHONPATH", str(ROOT))
     unpack_without_source(LAST_RELEASE, tmp_path)
-    (tmp_path / "tests/test_origins.py").write_text(ORIGINS.format(source=str(ROOT / "src")))
-    assert run_tests(tmp_path, SELECTION, [*OPTIONS, "-n", "1", "tests/test_origins.py"]) == 0
+    return tmp_path
+
+
+@pytest.mark.integration
+def test_the_old_tests_get_their_own_helpers_and_the_present_source(last_release, monkeypatch):
+    """That holds in a worker and its child process, even if PYTHONPATH leads to the present tests."""
+    monkeypatch.setenv("PYTHONPATH", str(ROOT))
+    (last_release / "tests/test_origins.py").write_text(ORIGINS.format(source=str(ROOT / "src")))
+    assert run_tests(last_release, SELECTION, [*OPTIONS, "-n", "1", "tests/test_origins.py"], PUBLIC_SELECTION) == 0
+
+
+@pytest.fixture
+def small_release(tmp_path):
+    """A release without tests, whose interface is `Walrus` and `octopii.sql`. It has the present table of shards."""
+    files = {
+        "pytest.ini": "[pytest]\naddopts = --disable-plugin-autoload --import-mode=importlib\nmarkers = integration\n",
+        "conftest.py": CONFTEST.format(node_ids=[]),
+        "tests/releases/interfaces/1.0.0/python.txt": "octopii.walrus:Walrus(path)\noctopii.sql:connect()\n",
+    }
+    for file, text in files.items():
+        write(tmp_path / file, text)
+    (tmp_path / "tests/checks").mkdir()
+    for file in ("tests/checks/shards.py", "tests/releases/commits.py"):
+        shutil.copy(ROOT / file, tmp_path / file)
+    return tmp_path
+
+
+def write(path, text):
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(text)
+
+
+def is_public(release, definition):
+    write(release / "test_file.py", f"{PRELUDE}\n{definition}\n")
+    return bool(find_public_tests(release, "test_file.py"))
+
+
+@pytest.mark.parametrize(
+    "definition",
+    [
+        pytest.param("def test_x(tmp_path): Walrus(tmp_path).close()", id="public name"),
+        pytest.param("def test_x(): sql.connect()", id="public module"),
+        pytest.param("def test_x(): Defined()", id="public name from its own module"),
+        pytest.param("def test_x(): MemoryFileSystem()", id="tool"),
+        pytest.param("def test_x(): Own().get()", id="private attribute of self"),
+        pytest.param("def test_x(): Walrus.__name__", id="special attribute"),
+        pytest.param("def test_x(caplog): caplog.set_level(10, 'octopii.walrus')", id="logger"),
+        pytest.param("class TestX:\n    def test_x(self): Walrus()", id="class"),
+    ],
+)
+def test_a_test_with_only_public_names_is_chosen(small_release, definition):
+    """It does not matter that its file imports internals for other tests."""
+    assert is_public(small_release, definition)
+
+
+@pytest.mark.parametrize(
+    "definition",
+    [
+        pytest.param("def test_x(): SLOT_BYTES", id="name"),
+        pytest.param("def test_x(): reader.read()", id="module"),
+        pytest.param("def test_x():\n    from octopii.cli import kv\n    kv.run()", id="local import"),
+        pytest.param("def test_x(): Walrus()._log", id="private attribute"),
+        pytest.param("def test_x(monkeypatch): monkeypatch.setattr('octopii.walrus.reader.LIMIT', 1)", id="patch"),
+        pytest.param("def test_x(): forge()", id="helper"),
+        pytest.param("def test_x(forged): pass", id="fixture"),
+        pytest.param("@pytest.mark.parametrize('size', SIZES)\ndef test_x(size): pass", id="parameters"),
+    ],
+)
+def test_a_test_that_uses_an_internal_name_is_left_out(small_release, definition):
+    """That holds too if it reaches the name through other definitions of its file."""
+    assert not is_public(small_release, definition)
+
+
+def find_passed(release, capfd, public_selection, selection=()):
+    """Run a release, which has to pass, and return the tests that have run."""
+    status = run_tests(release, selection, ["-rp"], public_selection)
+    output = "".join(capfd.readouterr())
+    assert status == 0, output
+    return {line.removeprefix("PASSED ") for line in output.splitlines() if line.startswith("PASSED ")}
+
+
+@pytest.mark.slow
+def test_a_run_has_only_the_public_tests_of_the_gate_and_of_the_command_line(small_release, capfd):
+    """The integration tests of the recipes have another shard."""
+    for file in ("cli/test_new.py", "cli/test_data_recipes.py", "walrus/test_new.py"):
+        write(small_release / "tests" / file, MIXED_TESTS)
+    assert find_passed(small_release, capfd, ["tests/cli/test_*.py", "tests/walrus/test_*.py"]) == {
+        "tests/cli/test_data_recipes.py::test_log[1]",
+        "tests/cli/test_new.py::test_log[1]",
+        "tests/cli/test_new.py::test_process",
+        "tests/walrus/test_new.py::test_log[1]",
+        "tests/walrus/test_new.py::test_process",
+    }
+
+
+@pytest.mark.slow
+def test_a_file_in_both_selections_keeps_all_its_tests(small_release, capfd):
+    """The tests of workers in tests/cli are such files."""
+    write(small_release / "tests/cli/test_worker_processes.py", MIXED_TESTS)
+    assert len(find_passed(small_release, capfd, ["tests/cli/test_*.py"], ["tests/cli/test_worker*.py"])) == 3
+
+
+@pytest.mark.slow
+def test_a_file_without_a_public_test_is_not_imported(small_release, capfd):
+    """So it needs no accepted failure when a module moves."""
+    write(small_release / "tests/typed/test_mixed.py", MIXED_TESTS)
+    write(small_release / "tests/typed/test_internals.py", ONLY_INTERNAL_TESTS)
+    assert len(find_passed(small_release, capfd, ["tests/typed/test_*.py"])) == 2
+
+
+def test_a_pattern_without_a_public_test_fails_the_run(small_release):
+    """A folder that a release has renamed does not drop out unnoticed."""
+    with pytest.raises(SystemExit, match=r"tests/gone/test_\*\.py matches no public test"):
+        run_tests(small_release, [], [], ["tests/gone/test_*.py"])
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("pattern", PUBLIC_SELECTION)
+def test_most_released_tests_of_each_area_count_as_public(last_release, pattern):
+    """Otherwise the release has a new helper that most tests use, and `TOOLS` should name it."""
+    files = find_files(last_release, pattern)
+    statements = [each for file in files for each in ast.parse((last_release / file).read_text()).body]
+    tests = [each for each in statements if getattr(each, "name", "").startswith("test_")]
+    assert sum(len(find_public_tests(last_release, file)) for file in files) > len(tests) / 2
