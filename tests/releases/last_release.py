@@ -122,6 +122,7 @@ def main(arguments):
         except MissingHistory as error:
             sys.exit(str(error))
 
+        (directory / "src").mkdir()  # a test of the Dockerfile checks that all that it copies exists
         check_installation(directory, ROOT / "src")
         print(f"running the tests of release {LAST_RELEASE} against {ROOT / 'src'}", flush=True)
         return run_tests(directory, SELECTION, [*OPTIONS, *arguments], PUBLIC_SELECTION)
