@@ -7,6 +7,7 @@ import os
 import random
 import signal
 import sys
+import warnings
 from collections.abc import Generator
 from typing import Any
 
@@ -101,8 +102,14 @@ deprecation._log = _raise_warning
 
 @pytest.fixture
 def warnings_reach_the_log(monkeypatch):
-    """Let warnings fall back on the log, as they do in a program under `-W error`."""
+    """Let warnings fall back on the log, as they do in a program under `-W error`.
+
+    The value is a list of the warnings that pytest's summary would show.
+    """
+    shown = []
     monkeypatch.setattr(deprecation, "_log", _LOG_WARNING)
+    monkeypatch.setattr(warnings, "showwarning", lambda *details: shown.append(warnings.WarningMessage(*details)))
+    return shown
 
 
 def pytest_runtest_setup() -> None:

@@ -1,8 +1,10 @@
 """A warning about something that an earlier release accepted does not fail a program whose warnings are errors."""
 
+import weakref
+
 import pytest
 
-from octopii.compat.deprecation import warn, warn_or_log
+from octopii.compat.deprecation import program_line, warn, warn_or_log
 from octopii.state_machine import as_commands
 
 
@@ -20,6 +22,22 @@ def test_deprecation_is_logged_with_the_place_in_the_program(caplog):
     (record,) = caplog.records
     assert record.getMessage() == "DeprecationWarning: old is deprecated: use new"
     assert record.pathname == __file__
+
+
+def test_pytest_gets_the_line_of_the_program(warnings_reach_the_log):
+    """This warning itself points at a line of Octopii."""
+    as_commands("ab", "commands")
+    (shown,) = warnings_reach_the_log
+    assert (shown.category, shown.filename) == (RuntimeWarning, __file__)
+
+
+def test_warning_of_a_finalizer_has_the_line_that_was_noted_for_it(warnings_reach_the_log):
+    """The line at which an object is collected may have nothing to do with it."""
+    resource = set()
+    place = program_line()
+    weakref.finalize(resource, warn_or_log, "advice", place=place)
+    del resource
+    assert [(shown.filename, shown.lineno) for shown in warnings_reach_the_log] == [place]
 
 
 def test_warning_points_at_the_caller_of_the_helper():

@@ -1,5 +1,6 @@
 """Warnings that point at the user's program, and that do not fail a program which ran on an earlier release."""
 
+import sys
 import warnings
 
 from octopii.interpreter import current_stack, module_name
@@ -7,18 +8,38 @@ from octopii.interpreter import current_stack, module_name
 _NOT_THE_PROGRAM = frozenset({"octopii", "abc", "click", "contextlib", "importlib", "typer", "typing"})
 """Packages whose frames lie between the user's line and the warning."""
 
+_NOT_THE_CALLER = _NOT_THE_PROGRAM | {"django", "sqlalchemy", "weakref"}
+"""The same for a line that is only shown. Skipping these in `warn_program` would change which filters match."""
+
 
 def is_ours(cls: type) -> bool:
     """Whether Octopii defines the class."""
     return cls.__module__.startswith("octopii.")
 
 
-def warn_or_log(text: str, category: type[Warning] = RuntimeWarning, *, stacklevel: int = 1) -> None:
-    """Warn of something that an earlier release accepted. If a filter such as `-W error` raises, log it instead."""
+def warn_or_log(
+    text: str, category: type[Warning] = RuntimeWarning, *, stacklevel: int = 1, place: tuple[str, int] | None = None
+) -> None:
+    """Warn of something that an earlier release accepted. If a filter such as `-W error` raises, log it instead.
+
+    Pytest's summary then shows it too, at the caller's line. A finalizer has no caller, so it passes the `place` that
+    `program_line` has returned earlier.
+    """
     try:
         warnings.warn(text, category, stacklevel=stacklevel + 1)  # noqa: TID251
     except category as warning:
         _log(warning, stacklevel + 1)
+        # Pytest drops the log of a test that passes. Any other program would print the text twice.
+        if "pytest" in sys.modules:
+            warnings.showwarning(warning, category, *(place or program_line()))
+
+
+def program_line() -> tuple[str, int]:
+    """Return the file and the line at which the user's program has called Octopii, or else the outermost ones."""
+    for frame in current_stack():
+        if module_name(frame).partition(".")[0] not in _NOT_THE_CALLER:
+            break
+    return frame.f_code.co_filename, frame.f_lineno
 
 
 def _log(warning: Warning, stacklevel: int) -> None:
