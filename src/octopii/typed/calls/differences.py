@@ -3,11 +3,59 @@
 Nothing here raises or changes the call, because tests that passed with an earlier release have to pass.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from typing import Final
 
 from octopii.compat.deprecation import warn_program
 from octopii.environment import Environment
+from octopii.typed.calls.arguments import safe_repr
+
+FREE_BYTES: Final = 2048
+"""What may be checked before any check is skipped. That takes about a millisecond, as pytest does for one test."""
+
+BYTES_PER_CHECK: Final = 64
+"""The fixed cost of a check, as the size of a value that takes equally long."""
+
+MAX_SHORT_ITEMS: Final = 16
+"""Most tests have containers up to this length."""
+
+_CONTAINERS: Final = (dict, list, tuple)
+
+
+class CheckBudget:
+    """Skips checks of one method's arguments or results, so that they take less time than the calls themselves.
+
+    After `FREE_BYTES`, each call pays for one byte. All instances of a class share the budget, because most tests
+    create their own. Each kind of value has a separate budget, or one large state would turn off the check for the
+    following tests.
+    """
+
+    def __init__(self) -> None:
+        self._spent_bytes: dict[object, int] = {}
+
+    def skips(self, kind: object) -> bool:
+        """Count a call, and return whether it goes without a check."""
+        spent = self._spent_bytes.setdefault(kind, 0)
+        if spent <= FREE_BYTES:
+            return False
+        self._spent_bytes[kind] = spent - 1
+        return True
+
+    def check(self, kind: object, value: object, environment: Environment, require: Callable[[], int]) -> None:
+        """Warn of what `require` raises. Otherwise it returns the encoded size of `value`."""
+        size = 0
+        with warn_of_differences(environment):
+            size = require()
+        # A check that has failed may have copied everything, but does not know the size.
+        self._spent_bytes[kind] += BYTES_PER_CHECK + (size or len(safe_repr(value)))
+
+
+def value_kind(value: object) -> object:
+    """Return the type of a value, and for a container also whether it is empty, short or long."""
+    if isinstance(value, _CONTAINERS):
+        return type(value), not value, len(value) > MAX_SHORT_ITEMS
+    return type(value)
 
 
 @contextmanager
