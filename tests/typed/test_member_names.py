@@ -12,6 +12,7 @@ from tests.typed.edits import load
 TEXT = "class Status(str, Enum): OPEN = 'open'; PAID = 'paid'"
 PLAIN = "class Status(Enum): OPEN = 'open'; PAID = 'paid'"
 NUMBERS = "class Status(IntEnum): OPEN = 1; PAID = 2"
+FROM_ZERO = "class Status(IntEnum): PAID = 0; OPEN = 1"
 SWAPPED = "class Status(str, Enum): OPEN = 'PAID'; PAID = 'OPEN'"
 
 OLD = """
@@ -105,6 +106,59 @@ def test_a_renamed_member_is_known_by_its_text_but_not_by_its_number(enum, expec
     """A number moves to another member if one is inserted."""
     with expectation():
         kept(enum, "x == Status.DONE", new_enum=enum.replace("PAID", "DONE"))
+
+
+@pytest.mark.parametrize("empty", ["(None, 0, '')", "(0, '', None)", "[0, None]", "('', 0)"])
+def test_a_filter_of_empty_values_runs_once_without_a_warning(empty, capsys):
+    """It keeps the member whose value is 0, as its author expects."""
+    assert kept(FROM_ZERO, f"x not in {empty}", before_switch=True) == ["PAID", "OPEN"]
+    assert capsys.readouterr().out == "run\n"
+
+
+@pytest.mark.parametrize(
+    "condition",
+    [
+        "x == 0",
+        "x == 1",
+        "x in (None, 1, '')",
+        "x in (None, Status.PAID, '')",
+        "x in (False, 0, 'none')",
+        "x in (None, 0, '') or x == 0",
+        "x not in (None, 0, '') and x == 1",
+        "deepcopy(x) != 0 and loads(dumps(x)) not in (None, '')",
+    ],
+)
+def test_a_mistaken_number_is_refused_unless_it_is_the_zero_of_such_a_filter(condition):
+    """A filter excuses neither another comparison of its value, nor that of an equal value."""
+    with pytest.warns(RuntimeWarning), pytest.raises(ValueError, match="decides the migrated state"):
+        kept(FROM_ZERO, condition, before_switch=True)
+
+
+def test_a_filter_of_empty_values_does_not_make_a_harmless_mistake_decisive():
+    """The trial for the comparison with both spellings leaves the filter as it is."""
+    with pytest.warns(RuntimeWarning, match="write 'OPEN' instead of 1"):
+        assert kept(FROM_ZERO, "x not in (0, None) and x in (1, 'OPEN', 'PAID')", before_switch=True)
+
+
+def test_a_migration_that_release_1_5_has_accepted_still_loads():
+    """Here the mistake and the filter cancel out if both match. A node may have switched with this result."""
+    with warns():
+        assert kept(FROM_ZERO, "x not in (None, 0, '') and x == Status.PAID", before_switch=True) == []
+
+
+@pytest.mark.parametrize(
+    ("condition", "advice", "rewrite", "meant"),
+    [
+        ("x == 0", r"write (\S+) instead of 0", "x == {}", ["PAID"]),
+        ("x is not None and x != 0", r"write `value in (.*?)`", "x not in {}", ["PAID", "OPEN"]),
+    ],
+)
+def test_the_rewrite_in_a_refusal_does_what_the_author_has_meant(condition, advice, rewrite, meant):
+    """A comparison with 0 may ask for a member, or for an empty value."""
+    with warns(), pytest.raises(ValueError, match=advice) as refusal:
+        kept(FROM_ZERO, condition, before_switch=True)
+    rewritten = rewrite.format(re.search(advice, str(refusal.value))[1])
+    assert kept(FROM_ZERO, rewritten, before_switch=True) == meant
 
 
 def test_a_migration_that_raises_warns_too():

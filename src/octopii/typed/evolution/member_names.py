@@ -2,19 +2,23 @@
 
 Such a comparison is false, and has to stay so: stored data was migrated with that answer. To find out whether it
 matters, a node runs the migration a second time, with the answer that its author has expected.
+
+A filter of empty values, such as `value not in (None, 0, "")`, is no mistake, even if the value of a member is 0.
 """
 
 import enum
-from collections.abc import Callable, Iterator
+from collections import Counter
+from collections.abc import Callable, Container, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from types import NoneType
 from typing import Any
 
 BEFORE_SWITCH = ContextVar("before_switch", default=False)
 """Whether the state is being loaded for a program that is not active yet, so that a migration may be refused."""
 
-ON_MISTAKE: ContextVar[Callable[[str, Any], Any] | None] = ContextVar("on_mistake", default=None)
-"""While a migration runs: gets both sides of each mistaken comparison. A true result makes them equal."""
+ON_MISMATCH: ContextVar[Callable[..., Any] | None] = ContextVar("on_mismatch", default=None)
+"""While a migration runs: gets a `MemberName` and each value that it does not equal. A true result makes them equal."""
 
 
 @contextmanager
@@ -38,8 +42,8 @@ class MemberName(str):
 
     def __eq__(self, other: object) -> bool:
         answer = str.__eq__(self, other)
-        if answer is not True and (report := ON_MISTAKE.get()) and self._stands_for(other):
-            return report(str(self), other) or answer
+        if answer is not True and (report := ON_MISMATCH.get()):
+            return report(self, other) or answer
         return answer
 
     def __ne__(self, other: object) -> bool:
@@ -64,3 +68,40 @@ class MemberName(str):
         value = self.enum_values[name]
         # A value that is also a name is the right way to ask for that other member.
         return type(other) is type(value) and other == value and str(value) not in self.enum_values
+
+
+class Mismatches:
+    """The comparisons of names that were false in one run of a migration."""
+
+    def __init__(self) -> None:
+        self._mistakes: dict[str, object] = {}
+        # For the members whose value is 0. The `id` tells apart the values of different records and fields.
+        self._empty_counts = Counter[tuple[str, int, object]]()
+
+    def add(self, member: MemberName, other: object) -> None:
+        """Note a comparison."""
+        if type(other) in (NoneType, int, str) and not other and member._stands_for(0):
+            self._empty_counts[str(member), id(member), other] += 1
+        elif member._stands_for(other):
+            self._mistakes[str(member)] = other
+
+    def judge(self) -> tuple[dict[str, object], frozenset[str]]:
+        """Return what each name was mistakenly compared with, and the names that only filters have compared with 0."""
+        counts = self._empty_counts
+        mistakes = dict(self._mistakes)
+        filtered: set[str] = set()
+        unfiltered: set[str] = set()
+        for name, identity, _ in counts:
+            # Each pass through a filter excuses one comparison, so that a later `status == 0` is still a mistake.
+            passes = max(counts[name, identity, None], counts[name, identity, ""])
+            if counts[name, identity, 0] > passes:
+                mistakes[name] = 0
+                unfiltered.add(name)
+            elif counts[name, identity, 0]:
+                filtered.add(name)
+        return mistakes, frozenset(filtered - unfiltered)
+
+
+def matches_on_trial(filtered: Container[str], member: MemberName, other: object) -> bool:
+    """Whether the author has expected a match. Nobody expects one of a `filtered` name with a plain number."""
+    return member._stands_for(other) and not (type(other) is int and str(member) in filtered)
