@@ -125,7 +125,8 @@ def test_a_filter_of_empty_values_runs_once_without_a_warning(empty, capsys):
         "x in (False, 0, 'none')",
         "x in (None, 0, '') or x == 0",
         "x not in (None, 0, '') and x == 1",
-        "deepcopy(x) != 0 and loads(dumps(x)) not in (None, '')",
+        "x != 0 and loads(dumps(x)) not in (None, '')",
+        "x != 0 and loads(dumps(x)) not in (None, 0, '')",
     ],
 )
 def test_a_mistaken_number_is_refused_unless_it_is_the_zero_of_such_a_filter(condition):
