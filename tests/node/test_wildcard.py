@@ -1,5 +1,6 @@
 """A node that listens on all interfaces, and does not know its own address."""
 
+import asyncio
 import contextlib
 import errno
 import socket
@@ -10,7 +11,7 @@ import pytest
 
 from octopii import BlockingClient, BlockingNode, Config
 from octopii.http import HttpServer
-from octopii.net.connection import format_peer_address
+from octopii.net.connection import format_peer_address, open_listeners
 from octopii.testing.cluster import FAST_SETTINGS, TIMEOUT
 from tests.http.requests import request
 from tests.node.cluster import free_addresses
@@ -59,6 +60,30 @@ def test_the_wildcard_of_ipv6_serves_every_family_of_the_host(tmp_path: Path, mo
             with BlockingClient(f"{host}:{port}") as client:
                 client.kv.put("host", host, timeout=TIMEOUT)
             assert request(f"http://{host}:{urlsplit(server.url).port}", "/v1/kv/host").json["value"] == host
+
+
+@pytest.mark.parametrize("listener", ["node", "http"])
+def test_a_star_stands_for_all_interfaces(tmp_path: Path, monkeypatch, listener: str) -> None:
+    """A lookup would take it for the loopback interface. The sockets of this test only note what they are asked for."""
+    asked = []
+
+    class LoopbackSocket(socket.socket):
+        def bind(self, address) -> None:
+            asked.append(address[0])
+            super().bind(("::ffff:127.0.0.1" if address[0] == "::" else "127.0.0.1", 0))
+
+    async def listen() -> None:
+        for each in await open_listeners("*", 0, queue=1):
+            each.close()
+
+    monkeypatch.setattr(socket, "socket", LoopbackSocket)
+    with contextlib.suppress(OSError):  # what was asked for says more than the error
+        if listener == "node":
+            asyncio.run(listen())
+        else:
+            with HttpServer(BlockingNode(Config(data_dir=tmp_path)), "*"):
+                pass
+    assert asked == ["::" if socket.has_dualstack_ipv6() else "0.0.0.0"]
 
 
 def _has_ipv6_loopback() -> bool:
