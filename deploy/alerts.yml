@@ -107,8 +107,10 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Jobs wait in the queue {{ $labels.queue }}, but no worker has their task."
-          action: Run `octopii job status`, which names the task. Start a worker for it, or cancel the jobs.
+          summary: "Jobs wait in the queue {{ $labels.queue }}, but no worker has their task with their parameters."
+          action: >-
+            Run `octopii job status`, which names the task. If it has no worker, start one. If it has, the worker's log
+            names a parameter or field that it does not know: deploy a worker that accepts it. Or cancel the jobs.
       - alert: OctopiiJobsWait
         expr: max by (job, queue) (octopii_job_oldest_age_seconds and on (job, instance) octopii_is_leader == 1) > 900
         labels: {severity: warning}

@@ -11,8 +11,10 @@ import pydantic
 import pytest
 
 from octopii import BlockingWorker, JobFailed, TypedStateMachine, around_job, command, current_job, task
+from octopii.client.api.jobs import _queue_info
 from octopii.jobs import hooks
-from octopii.jobs.messages import ClaimedJob
+from octopii.jobs.messages import CancelJob, ClaimedJob, GetJobStatus, QueueRecord, StatusRecord
+from octopii.jobs.tasks import accepts_arguments
 from octopii.testing import run_jobs
 from octopii.worker import newer_jobs
 from octopii.worker.newer_jobs import MAX_ROLLOUT_POSTPONEMENTS, MAX_ROLLOUT_SECONDS, NewerJobs
@@ -151,6 +153,44 @@ def test_another_member_of_a_union_does_not_count(kind, other):
     assert_only_the_old_worker_postpones(other | RECORDS[kind](OLD), other | new, new(number=1, note=None))
 
 
+KEYS = {
+    "dataclass": lambda fields: dataclasses.make_dataclass("Order", fields.items(), frozen=True),
+    "struct": partial(struct, frozen=True),
+    "array struct": partial(struct, frozen=True, array_like=True),
+    "struct with a hook": partial(struct, frozen=True, namespace={"__post_init__": lambda _: None}),
+}
+KEYED = {
+    "dict": (lambda cls: dict[cls, int], lambda orders: dict.fromkeys(orders, 1)),
+    "set": (lambda cls: set[cls], set),
+    "tuple as key": (lambda cls: dict[tuple[int, cls], int], lambda orders: {(1, each): 1 for each in orders}),
+    "inner set": (lambda cls: list[frozenset[cls] | None], lambda orders: [None, frozenset(orders)]),
+}
+
+
+@pytest.mark.parametrize("define", KEYS.values(), ids=KEYS)
+@pytest.mark.parametrize(("hint", "wrap"), KEYED.values(), ids=KEYED)
+def test_keys_that_differ_only_in_a_new_field_postpone_the_job(define, hint, wrap):
+    """The worker would merge them, and lose an entry."""
+    new = define(NEW)
+    assert_only_the_old_worker_postpones(hint(define(OLD)), hint(new), wrap([new(1, "small"), new(1, "large")]))
+
+
+@pytest.mark.parametrize("define", KEYS.values(), ids=KEYS)
+def test_keys_that_stay_apart_without_a_new_field_run_with_a_warning(define, caplog):
+    """A program may have removed that field on purpose."""
+    new = define(NEW)
+    job = job_for(taking(dict[new, int]), {new(1, "small"): 1, new(2, "large"): 2})
+    assert maybe_postpone_newer_job(job, taking(dict[define(OLD), int])) is None
+    assert "run without a field: Order has no field" in caplog.text
+
+
+def test_a_set_accepts_equal_records_from_a_list():
+    """No field is lost, so the task has asked for the merge."""
+    record = KEYS["struct"](OLD)
+    job = job_for(taking(list[record]), [record(1), record(1)])
+    assert accepts_arguments(taking(set[record]), job.arguments)
+
+
 @pytest.mark.parametrize("value", ["text", [1, 2], {"number": "text"}, {}])
 def test_an_argument_of_a_wrong_type_is_not_postponed(value):
     """The attempt fails at once."""
@@ -161,7 +201,7 @@ def test_an_argument_of_a_wrong_type_is_not_postponed(value):
 def test_a_job_of_the_same_code_is_not_searched(define, monkeypatch):
     """The search takes a step of Python for each value, on the loop that all jobs of the worker share."""
     searches = []
-    monkeypatch.setattr("octopii.jobs.payloads.find_unknown_field", lambda *args: searches.append(args))
+    monkeypatch.setattr("octopii.jobs.payloads.find_unknown_fields", lambda *args: searches.append(args))
     record = define(NEW)
     known = taking(list[record])
     maybe_postpone_newer_job(job_for(known, [record(number=1, note=None)]), known)
@@ -230,6 +270,57 @@ def test_a_job_that_was_retried_by_hand_waits_again():
     """Its earlier postponements do not count."""
     job = job_for(new_charge, 1, "gift", postponements=10_000, earlier_postponements=10_000)
     assert maybe_postpone_newer_job(job, old_charge).is_postponed
+
+
+# --- what an operator sees --------------------------------------------------------------------------------------------
+
+
+def postponed_job():
+    """Return a table whose only job an old worker has postponed, that worker, and the job's outcome."""
+    table = Table(version=6)
+    table.enqueue("charge", job_for(new_charge, 1, "gift").arguments)
+    worker = table.join("charge")
+    (job,) = table.claim(worker).jobs
+    return table, worker, maybe_postpone_newer_job(job, old_charge)
+
+
+def unknown_tasks(table):
+    return _queue_info(QueueRecord("default"), table.query(GetJobStatus(), StatusRecord).tasks, 1).unknown_tasks
+
+
+def test_a_postponed_job_counts_as_one_without_a_worker_until_it_starts():
+    """It counts while it is delayed and while it is queued again, so that the alert's five minutes can pass."""
+    table, worker, outcome = postponed_job()
+    table.claim(worker, 0, outcome)
+    assert unknown_tasks(table) == ["charge"]
+    table.wait(outcome.seconds + 0.001)
+    assert unknown_tasks(table) == ["charge"]
+    assert table.claim(worker).jobs
+    assert unknown_tasks(table) == []
+
+
+def test_a_postponed_job_no_longer_counts_when_it_is_cancelled():
+    """Cancelling is one of the remedies that the alert names."""
+    table, worker, outcome = postponed_job()
+    table.claim(worker, 0, outcome)
+    table.apply(CancelJob(outcome.job))
+    assert unknown_tasks(table) == []
+
+
+def test_the_reason_of_a_postponement_is_not_replicated():
+    """A member of release 1.5 ignores it, and has to reach the same state."""
+    with_reason, worker, outcome = postponed_job()
+    without_reason, _, _ = postponed_job()
+    with_reason.claim(worker, 0, outcome)
+    without_reason.claim(worker, 0, msgspec.structs.replace(outcome, error=""))
+    assert with_reason.snapshot() == without_reason.snapshot()
+
+
+def test_a_job_that_has_raised_retry_has_a_worker():
+    """Its outcome has no error."""
+    table, worker, outcome = postponed_job()
+    table.claim(worker, 0, msgspec.structs.replace(outcome, error=""))
+    assert unknown_tasks(table) == []
 
 
 # --- with a worker ----------------------------------------------------------------------------------------------------

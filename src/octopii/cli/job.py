@@ -120,7 +120,10 @@ def status(cluster: Cluster, as_json: JsonOption = False) -> None:
     for name in (one_line(queue.name) for queue in found.queues if queue.is_paused):
         print(f"warning: the queue {name} is paused, so none of its jobs starts; end that with octopii job resume")
     for task in (task for queue in found.queues for task in queue.unknown_tasks):
-        print(f"warning: jobs of {one_line(task)} wait, but no worker has this task; start one with octopii worker")
+        print(
+            f"warning: jobs of {one_line(task)} wait, but no worker has this task with their parameters; start one "
+            "with octopii worker, or see in the log of a running worker what it lacks"
+        )
 
 
 def _queue_row(queue: QueueInfo) -> list[str]:

@@ -191,7 +191,10 @@ def _sick_members(status: Status) -> Metric:
 _QUEUE_METRICS: dict[str, tuple[str, Callable[[QueueInfo], float]]] = {
     "job_oldest_age_seconds": ("Time for which the oldest queued job has waited", lambda queue: queue.oldest_age),
     "job_workers": ("Workers that have a task of the queue", lambda queue: queue.workers),
-    "job_tasks_without_worker": ("Tasks with waiting jobs and no worker", lambda queue: len(queue.unknown_tasks)),
+    "job_tasks_without_worker": (
+        "Tasks with waiting jobs and no worker that knows their parameters",
+        lambda queue: len(queue.unknown_tasks),
+    ),
     "job_queue_paused": ("1 if the queue is paused", lambda queue: int(queue.is_paused)),
     "jobs_succeeded_total": ("Jobs that have succeeded", lambda queue: queue.totals["succeeded"]),
     "jobs_failed_total": ("Jobs that have failed for good", lambda queue: queue.totals["failed"]),

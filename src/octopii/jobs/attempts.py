@@ -217,6 +217,8 @@ class Attempts:
             self._fail(job, state, outcome.seconds, failures=job.failures + 1, error=outcome.error, traceback=traceback)
         elif outcome.is_postponed and state != "failed":
             states.move(job, state, outcome.seconds, postponements=job.postponements + 1)
+            if outcome.error:  # the job's own `Retry` has none
+                self._index.tasks[job.task].unfit.add(job.id)
         else:
             error = {"error": outcome.error, "traceback": outcome.traceback, "error_type": outcome.error_type}
             if not outcome.is_crash:

@@ -91,6 +91,8 @@ class JobIndex:
         self.jobs[job.id] = job
         task, size = self.tasks[job.task], job_size(job)
         task.counts[job.state] += 1
+        if task.unfit and job.state not in ("queued", "delayed"):
+            task.unfit.discard(job.id)
         if job.key:
             task.keys[job.key] = job.id
         self.size_bytes += size

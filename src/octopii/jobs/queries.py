@@ -118,7 +118,7 @@ def _task_status(table: JobTable, task: TaskJobs) -> TaskStatus:
     record, counts = task.record, {state: task.counts[state] for state in STATES}
     return TaskStatus(
         record.name, record.queue, counts, table.index.oldest_queued(task), len(task.workers), record.succeeded,
-        record.failed, record.failed_attempts,
+        record.failed, record.failed_attempts, len(task.unfit),
     )  # fmt: skip
 
 

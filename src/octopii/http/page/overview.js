@@ -147,7 +147,8 @@ function jobWarnings() {
   const tasks = (jobs?.queues ?? []).flatMap(queue => queue.unknown_tasks), more = tasks.length - NAMED_TASKS;
   if (!tasks.length) return [];
   const names = tasks.slice(0, NAMED_TASKS).join(", ") + (more > 0 ? ` and ${count(more)} more` : "");
-  return [alertBox(`Jobs wait, but no worker has ${names}.`, "Start one with octopii worker.")];
+  const advice = "Start one with octopii worker. If one is running, its log names a parameter that it lacks.";
+  return [alertBox(`Jobs wait, but no worker has ${names}.`, advice)];
 }
 
 // --- the page ---------------------------------------------------------------------------------------------------

@@ -1,6 +1,7 @@
 """Visits the records and the members of enums in a stored value, without their classes."""
 
 import contextlib
+from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
@@ -35,7 +36,11 @@ def map_stored(value: Any, shape: Shape, at: int, visit: Visit) -> Any:
         return tuple([map_stored(item, shape, each, visit) for item, each in zip(value, node.items)])
     if node.kind == "deque" and isinstance(value, dict):
         return value | {"items": map_stored(value["items"], shape, at, visit)}
-    return tuple([map_stored(item, shape, node.items[0], visit) for item in value]) if node.items else value
+    if not node.items:
+        return value
+    if shape[node.items[0]].kind in ("int", "float", "str"):  # a long list of these would take many steps for nothing
+        return tuple(value)
+    return tuple([map_stored(item, shape, node.items[0], visit) for item in value])
 
 
 def visit_encoded(data: bytes | msgspec.Raw, shape: Shape, depth: int, visit: Visit) -> None:
@@ -44,22 +49,40 @@ def visit_encoded(data: bytes | msgspec.Raw, shape: Shape, depth: int, visit: Vi
         map_stored(decode_untyped(data), shape, node_at_depth(shape, depth), visit)
 
 
-def require_known_fields(data: bytes, shape: Shape) -> None:
-    """Raise `msgspec.ValidationError` if a decoder for this shape would skip a field of an encoded value."""
-    unknown: dict[str, None] = {}
+def find_unknown_fields(data: bytes | msgspec.Raw, shape: Shape) -> list[tuple[str, int | str]]:
+    """Return the fields of an encoded value that this shape lacks, each as its record's name and its key or index."""
+    unknown: dict[tuple[str, int | str], None] = {}
     known = [{*slots(node), 0 if node.is_array and node.tag is not None else node.tag_field} for node in shape]
 
     def visit(at: int, value: Any) -> Any:
-        if (node := shape[at]).kind == "record":
+        node = shape[at]
+        if node.kind == "record" and isinstance(value, list | tuple if node.is_array else dict):
             for slot in range(len(value)) if node.is_array else value:
                 if slot not in known[at]:
-                    unknown[f"{node.name}.{slot}"] = None
+                    unknown[node.name, slot] = None
         return value
 
     if any(node.kind == "record" for node in shape):
         visit_encoded(data, shape, 0, visit)
-    if unknown:
+    return list(unknown)
+
+
+def require_known_fields(data: bytes, shape: Shape) -> None:
+    """Raise `msgspec.ValidationError` if a decoder for this shape would skip a field of an encoded value."""
+    if unknown := [f"{record}.{slot}" for record, slot in find_unknown_fields(data, shape)]:
         raise msgspec.ValidationError(f"the caller's types lack {', '.join(unknown)}")
+
+
+def count_records(data: bytes | msgspec.Raw, shape: Shape) -> Counter[int]:
+    """Return how many records an encoded value has, by their node."""
+    counts = Counter[int]()
+
+    def visit(at: int, value: Any) -> Any:
+        counts[at] += shape[at].kind == "record"
+        return value
+
+    visit_encoded(data, shape, 0, visit)
+    return counts
 
 
 def _map_record(value: Any, shape: Shape, node: ShapeNode, visit: Visit) -> Any:
