@@ -178,7 +178,8 @@ class Catalog:
 class StrictlyAtOnce(msgspec.Struct, frozen=True):
     """Save a cursor before a read returns its entries, as durably as the schedule allows. No entry is read twice.
 
-    A crash loses the entries of the last read if the program had not processed them yet.
+    A crash loses the entries of the last read if the program had not processed them yet. A read that is cancelled or
+    interrupted may lose its entries too.
     """
 
 
