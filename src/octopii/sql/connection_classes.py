@@ -67,8 +67,9 @@ class Connection(ConnectionBase):
     def commit(self) -> None:
         """Commit the transaction. When it returns, a majority of the members has it on disk.
 
-        Raises `SerializationFailure` if it has to be repeated. If an `OperationalError` says that the outcome is
-        unknown, the transaction may have been committed, once.
+        Raises `SerializationFailure` if the transaction has to be repeated, also if an earlier error has dropped some
+        of its writes. If an `OperationalError` says that the outcome is unknown, the transaction may have been
+        committed, once. After any other retryable error, you can call `commit` again, before any other call.
         """
         blocking(TransactionRunner.commit)(self._runner, has_span=True)
 
@@ -100,7 +101,7 @@ class Connection(ConnectionBase):
             return
         try:
             self.commit()
-        except sqlite3.IntegrityError:
+        except sqlite3.Error:
             self.rollback()
             raise
 

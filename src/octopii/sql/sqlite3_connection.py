@@ -16,9 +16,9 @@ from typing import Any
 import apsw
 
 from octopii.base.units import Duration
-from octopii.client.api.calls import Calls
+from octopii.client.api.calls import Calls, blocking
 from octopii.sql.client.connection_base import RowFactory, check_isolation_level
-from octopii.sql.client.transactions import LEGACY_TRANSACTION_CONTROL
+from octopii.sql.client.transactions import LEGACY_TRANSACTION_CONTROL, TransactionRunner
 from octopii.sql.connection_classes import Connection
 from octopii.sql.cursors import Cursor
 from octopii.sql.messages import Row
@@ -116,26 +116,14 @@ class Sqlite3Connection(Connection):
     def commit(self) -> None:
         """Commit the transaction, unless `autocommit` is True."""
         self._runner.check_open()
-        if self.autocommit is False:
-            self.executescript("COMMIT; BEGIN")  # no other thread can run a statement between these
-        elif self.autocommit is not True:
-            super().commit()
+        if self.autocommit is not True:
+            blocking(TransactionRunner.commit)(self._runner, has_span=True, reopens=self.autocommit is False)
 
     def rollback(self) -> None:
         """Drop the transaction, unless `autocommit` is True."""
         self._runner.check_open()
-        if self.autocommit is False:
-            self.executescript("ROLLBACK; BEGIN")
-        elif self.autocommit is not True:
-            super().rollback()
-
-    def __exit__(self, *error: Any) -> None:
-        """Commit, or roll back after an exception. That includes any exception of the commit."""
-        try:
-            super().__exit__(*error)
-        except sqlite3.Error:
-            self.rollback()
-            raise
+        if self.autocommit is not True:
+            blocking(TransactionRunner.roll_back)(self._runner, has_span=True, reopens=self.autocommit is False)
 
     def create_function(self, name: str, *_arguments: object, **_options: object) -> None:
         """Accept a function, but never call it. A statement that needs it fails, unless the nodes have its name."""

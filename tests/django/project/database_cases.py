@@ -98,6 +98,25 @@ class Transactions(TransactionTestCase):
             self.assertRaisesMessage(transaction.TransactionManagementError, "", Order.objects.create, item="second")
         assert not Order.objects.exists()
 
+    def test_a_block_warns_if_it_has_caught_the_loss_of_its_writes(self):
+        """Django rolls it back without an error, as after any error that a block catches."""
+        with self.assertWarnsRegex(RuntimeWarning, "has stored nothing"), transaction.atomic():
+            Order.objects.create(item="first")
+            self.assertRaises(IntegrityError, Order.objects.raw(LAST_ROW).__getitem__, 0)
+
+    def test_a_block_raises_if_an_inner_block_has_lost_its_writes(self):
+        """Its hooks do not run, its later statements are refused, and the next block works."""
+        hooks = []
+        with self.assertRaisesMessage(DatabaseError, "nothing was committed"), transaction.atomic():
+            Order.objects.create(item="first")
+            transaction.on_commit(lambda: hooks.append("ran"))
+            with self.assertRaises(IntegrityError), transaction.atomic():
+                Order.objects.raw(LAST_ROW)[0]
+            self.assertRaises(transaction.TransactionManagementError, Order.objects.count)
+        with transaction.atomic():
+            Order.objects.create(item="next")
+        assert ([order.item for order in Order.objects.all()], hooks) == (["next"], [])
+
     def test_jobs_follow_transactions_and_savepoints(self):
         """Outside of a transaction, a job is made at once."""
         kept = [enqueue(note, "alone")]

@@ -7,6 +7,8 @@ import threading
 class ThreadMutex:
     """For a blocking connection. It never suspends."""
 
+    find_caller = staticmethod(threading.current_thread)
+
     def __init__(self) -> None:
         self._lock = threading.RLock()
 
@@ -19,6 +21,8 @@ class ThreadMutex:
 
 class TaskMutex:
     """For asyncio."""
+
+    find_caller = staticmethod(asyncio.current_task)
 
     def __init__(self) -> None:
         self._lock = asyncio.Lock()

@@ -1,0 +1,99 @@
+"""The threads or tasks that use one connection, and what has become of the writes of each.
+
+Several callers can mean two things. Request handlers that share a connection each expect their own commit to cover
+their own writes. But `asyncio.to_thread`, `gather`, and `wait_for` before Python 3.12 spread one transaction over
+several callers, and then it means nothing who calls. `tells_apart` says which of the two is known to be the case.
+"""
+
+import asyncio
+from collections.abc import Callable, Iterable
+from enum import Flag, auto
+from weakref import WeakKeyDictionary
+
+from octopii.sql.client.open_transaction import OpenTransaction
+
+
+class Fate(Flag):
+    """What has happened to a caller's writes since its last commit or rollback."""
+
+    NONE = 0
+    STORED = auto()
+    """Some of them are committed, or may be."""
+    DROPPED = auto()
+    """Some of them are dropped, or may be. Its commit raises."""
+    REPORTED = auto()
+    """Its commit has raised, so its next statement begins anew."""
+    SUSPECTED = auto()
+    """Some of them are dropped, but the program may know that. Its commit warns."""
+
+
+class Callers:
+    """The fate of each caller. A thread or task that has ended is forgotten."""
+
+    def __init__(self, find_current: Callable[[], object]) -> None:
+        self.is_shared: bool = False
+        """Whether a commit has ever waited for a write or another commit, which no single transaction would do."""
+        self.is_pooled: bool = False
+        """Whether a pool lends the connection to one user at a time. A thread may come back as another user."""
+        self._find_current = find_current
+        self._fates = WeakKeyDictionary[object, Fate]()
+
+    @property
+    def current(self) -> object:
+        """The thread or task that makes this call."""
+        return self if self.is_pooled and not self.is_shared else self._find_current()
+
+    @property
+    def fate(self) -> Fate:
+        """That of the current caller."""
+        return self._fates.get(self.current, Fate.NONE)
+
+    @property
+    def is_known(self) -> bool:
+        """Whether the current caller has ever run a statement."""
+        return self.current in self._fates
+
+    def on_statement(self) -> None:
+        """The current caller runs a statement."""
+        if Fate.REPORTED in self._fates.setdefault(self.current, Fate.NONE):
+            self.settle()
+
+    def settle(self) -> None:
+        """The current caller knows what has become of its writes."""
+        if self.is_known:
+            self._fates[self.current] = Fate.NONE
+
+    def mark(self, callers: Iterable[object], fate: Fate) -> None:
+        """Add to the fate of these callers."""
+        for caller in callers:
+            self._fates[caller] = self._fates.get(caller, Fate.NONE) | fate
+
+    def on_stored(self, transaction: OpenTransaction | None) -> None:
+        """The current caller has committed a transaction, and with it the writes of the others."""
+        tells_apart = self.tells_apart(transaction)
+        for writer in self.writers(transaction):
+            if tells_apart or Fate.DROPPED in self._fates.get(writer, Fate.NONE):
+                self.mark([writer], Fate.STORED)
+
+    def assume_retry(self) -> None:
+        """The dropped writes seem to have been repeated, so let their callers only get a warning."""
+        for caller, fate in list(self._fates.items()):
+            if Fate.DROPPED in fate:
+                self._fates[caller] = Fate.SUSPECTED
+
+    def forget(self) -> None:
+        """Forget all callers."""
+        self._fates.clear()
+
+    def tells_apart(self, transaction: OpenTransaction | None) -> bool:
+        """Whether the current caller speaks only for its own writes, and other callers will end theirs."""
+        if self.is_shared:
+            return True
+        if not (self.is_known and isinstance(self.current, asyncio.Task)):
+            return False
+        return transaction is None or not transaction.writes or bool(self.writers(transaction))
+
+    def writers(self, transaction: OpenTransaction | None) -> set[object]:
+        """Return the callers that have written in a transaction, without the tasks that have ended."""
+        writers = () if transaction is None else transaction.writers
+        return {each for each in writers if not (isinstance(each, asyncio.Task) and each.done())}
