@@ -102,7 +102,7 @@ class Transactions(TransactionTestCase):
         """Django rolls it back without an error, as after any error that a block catches."""
         with self.assertWarnsRegex(RuntimeWarning, "has stored nothing"), transaction.atomic():
             Order.objects.create(item="first")
-            self.assertRaises(IntegrityError, Order.objects.raw(LAST_ROW).__getitem__, 0)
+            self.assertRaisesMessage(IntegrityError, "row id", Order.objects.raw(LAST_ROW).__getitem__, 0)
 
     def test_a_block_raises_if_an_inner_block_has_lost_its_writes(self):
         """Its hooks do not run, its later statements are refused, and the next block works."""
@@ -110,9 +110,9 @@ class Transactions(TransactionTestCase):
         with self.assertRaisesMessage(DatabaseError, "nothing was committed"), transaction.atomic():
             Order.objects.create(item="first")
             transaction.on_commit(lambda: hooks.append("ran"))
-            with self.assertRaises(IntegrityError), transaction.atomic():
+            with self.assertRaisesMessage(IntegrityError, "row id"), transaction.atomic():
                 Order.objects.raw(LAST_ROW)[0]
-            self.assertRaises(transaction.TransactionManagementError, Order.objects.count)
+            self.assertRaisesMessage(transaction.TransactionManagementError, "outermost", Order.objects.count)
         with transaction.atomic():
             Order.objects.create(item="next")
         assert ([order.item for order in Order.objects.all()], hooks) == (["next"], [])
