@@ -61,7 +61,8 @@ PORTABLE := tests/typed tests/test_state_machine.py tests/machine_api/test_snaps
 	tests/worker/test_attempts.py tests/cli/sql/test_dumps.py tests/node/test_interrupter.py \
 	tests/client/api/test_lock_mistakes.py tests/client/api/test_left_threads.py tests/program \
 	tests/test_interpreter.py tests/client/test_first_use_at_exit.py tests/test_counts.py \
-	tests/node/test_stop_snapshot.py::test_the_interpreter_ends
+	tests/node/test_stop_snapshot.py::test_the_interpreter_ends \
+	tests/walrus/test_after_errors.py::test_each_append_is_synced_under_eager_tasks
 # Large cases in these files. They do not depend on the version, and `make integration` runs them once.
 NOT_PORTABLE := tests/cli/sql/test_dumps.py::test_a_database_above_the_size_of_a_command \
 	tests/test_docs.py::test_the_story_in_the_page_on_simulation_is_such_as_its_program_tells

@@ -4,6 +4,8 @@ import asyncio
 import contextlib
 import errno
 import logging
+import shutil
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from unittest.mock import Mock
@@ -320,3 +322,64 @@ def test_an_append_works_after_all_tasks_were_cancelled(disk):
             return await log.append("t", b"4")
 
     assert asyncio.run(main()) == 4
+
+
+def test_an_append_works_while_the_next_sync_is_being_cancelled(disk):
+    """A task that has cancelled all others need not wait for them to end."""
+
+    async def main():
+        async with AsyncWalrus("/orders") as log:
+            append = asyncio.create_task(log.append("t", b"3"))
+            await asyncio.sleep(0)
+            for task in asyncio.all_tasks() - {asyncio.current_task()}:
+                task.cancel()
+            await log.append("t", b"4")
+            assert append.cancelled()
+            return disk.stored()[3:]
+
+    assert asyncio.run(main()) == [b"3", b"4"]
+
+
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="needs eager tasks")
+def test_each_append_is_synced_under_eager_tasks(disk):
+    """Such a task starts to run before `create_task` returns."""
+
+    async def main():
+        asyncio.get_running_loop().set_task_factory(asyncio.eager_task_factory)
+        async with AsyncWalrus("/orders") as log:
+            await log.append("t", b"3")
+            await log.append("t", b"4")
+            return disk.stored()[3:]
+
+    assert asyncio.run(main()) == [b"3", b"4"]
+
+
+def test_a_deleted_directory_is_logged(tmp_path, caplog, monkeypatch):
+    """The background thread closes the log, so a program that only calls `close` afterwards gets no error."""
+    monkeypatch.setattr("octopii.walrus.walrus._IDLE_SECONDS", 0.01)
+    with Walrus(tmp_path / "orders"):
+        shutil.rmtree(tmp_path / "orders")
+        wait_until(lambda: any("the directory was deleted" in text for text in logged_errors(caplog)))
+
+
+def test_a_logging_handler_may_store_a_background_failure_in_the_log(disk, monkeypatch):
+    """The background thread has left its sync by then, so the handler may wait for another sync."""
+
+    class Handler(logging.Handler):
+        def emit(self, record):
+            if "/orders" in record.getMessage():
+                log.append("t", b"failed")
+                log.sync()
+                synced.append(record)
+
+    def fail_once(**_options):
+        del log.core.begin_sync
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    synced = []
+    monkeypatch.setattr(logging.getLogger("octopii.walrus"), "handlers", [Handler()])
+    with disk.walrus(fsync_schedule=Milliseconds(1)) as log:
+        log.core.begin_sync = fail_once
+        log.append("t", b"3")
+        wait_until(lambda: synced)
+        assert disk.stored()[3:] == [b"3", b"failed"]
