@@ -9,6 +9,7 @@ import contextlib
 import itertools
 import random
 import threading
+from unittest import mock
 
 import pytest
 
@@ -340,3 +341,118 @@ def test_concurrent_reads_of_a_key_return_the_revision_that_the_commit_checks():
         return await asyncio.gather(tx.get(COUNTER), tx.get(COUNTER))
 
     assert asyncio.run(read_twice()) == [None, None]
+
+
+def run_program(kind, program, *faults):
+    """Run `program(runner, tx)` as the only task or thread, and return what is stored."""
+    store = UnreliableStore(kind(), faults)
+    store.runner.run(program(store.runner, store.transaction()))
+    return store.stored
+
+
+@both_kinds
+def test_a_block_that_ends_with_only_the_class_of_an_exception_stores_nothing(kind):
+    """Programs that call `__exit__` themselves use this to discard a transaction."""
+
+    async def program(runner, tx):
+        tx.put("a", "1")
+        await runner.call(tx.__aexit__ if kind is Tasks else tx.__exit__, ValueError, None, None)
+
+    assert not run_program(kind, program)
+
+
+@both_kinds
+def test_the_end_of_a_block_calls_commit(kind):
+    """Tests of applications patch that method to simulate an outage."""
+
+    async def program(runner, tx):
+        with mock.patch.object(type(tx), "commit", side_effect=NoLeader()), pytest.raises(NoLeader):
+            async with runner.block(tx):
+                tx.put("a", "1")
+
+    assert not run_program(kind, program)
+
+
+def test_a_patched_commit_may_repeat_the_real_commit_at_the_end_of_a_block():
+    """The second call is an ordinary repetition."""
+    tx, store = blocking_transaction("no leader")
+    commit = tx.commit
+
+    def commit_twice():
+        with pytest.raises(NoLeader):
+            commit()
+        commit()
+
+    with mock.patch.object(tx, "commit", commit_twice), tx:
+        tx.put("a", "1")
+    assert store.stored == {"a": 1}
+
+
+def test_a_block_whose_commit_is_patched_away_leaves_no_changes_behind():
+    """The next block stores only its own changes."""
+    tx, store = blocking_transaction()
+    with mock.patch.object(tx, "commit"), tx:
+        tx.put("a", "1")
+    with tx:
+        tx.put("b", "1")
+    assert store.stored == {"b": 1}
+
+
+@both_kinds
+@pytest.mark.parametrize("continues", [False, True], ids=["ends", "continues"])
+@pytest.mark.parametrize("error", [Abandoned, NoLeader])
+def test_a_block_raises_if_an_inner_block_has_lost_its_changes(kind, error, continues):
+    """The body or the commit of the inner block has raised. Later changes are not stored without the lost changes."""
+
+    async def outer_block(runner, tx):
+        async with runner.block(tx):
+            tx.put("outer", "1")
+            with contextlib.suppress(error):
+                async with runner.block(tx):
+                    tx.put("inner", "1")
+                    if error is Abandoned:
+                        raise Abandoned
+            if continues:
+                tx.put("later", "1")
+
+    async def program(runner, tx):
+        with pytest.raises(OctopiiError, match=f"cannot be committed after {error.__name__}"):
+            await outer_block(runner, tx)
+
+    assert not run_program(kind, program, "no leader")
+
+
+def test_a_block_without_earlier_changes_may_repeat_an_inner_block():
+    """It has lost nothing of its own."""
+    tx, store = blocking_transaction("no leader")
+    with tx:
+        for _ in range(2):
+            with contextlib.suppress(NoLeader), tx:
+                tx.put("a", "1")
+    assert store.stored == {"a": 1}
+
+
+@both_kinds
+def test_a_commit_warns_if_a_read_has_dropped_the_changes_of_a_failed_commit(kind):
+    """It cannot raise, because a retry that finds nothing to write makes the same calls."""
+
+    async def program(runner, tx):
+        tx.put("a", "1")
+        with pytest.raises(NoLeader):
+            await runner.call(tx.commit)
+        await runner.call(tx.get, "a")
+        with pytest.warns(RuntimeWarning, match="has stored nothing"):
+            await runner.call(tx.commit)
+
+    assert not run_program(kind, program, "no leader")
+
+
+def test_a_commit_in_a_new_block_does_not_warn_of_an_earlier_failure():
+    """The block shows that the program has begun again."""
+    tx, _ = blocking_transaction("no leader")
+    with pytest.raises(NoLeader), tx:
+        tx.put("a", "1")
+    with tx:
+        tx.get("a")
+        tx.commit()
+    assert tx.get("a") is None

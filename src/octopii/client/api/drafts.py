@@ -9,6 +9,8 @@ of them has a *share*, from which its own commit learns what has become of its c
 
 import asyncio
 import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Final
 from weakref import WeakKeyDictionary
@@ -16,8 +18,14 @@ from weakref import WeakKeyDictionary
 import msgspec
 
 from octopii.client.api.terms import is_on_loop
+from octopii.compat.deprecation import warn_program
 from octopii.errors import DiskFull, MemoryFull, NotApplied, OctopiiError, Rejected, StoreFull
 from octopii.store.messages import CheckReads, Item, KeyChange, KeyRead, Page, PrefixRead, Write
+
+_NOTHING_STORED: Final = (
+    "commit() has stored nothing: a read after an error has begun a new transaction, without the earlier "
+    "changes. Make the changes again, or begin each attempt with a `with` block if it may have nothing to write"
+)
 
 
 class _Writer:
@@ -39,6 +47,8 @@ class Draft(msgspec.Struct, eq=False):
     prefixes: dict[str, Page] = {}
     error: BaseException | None = None
     repeater: _Writer | None = None
+    restarter: _Writer | None = None
+    """Who has begun this draft in place of failed changes, and may believe that a commit still sends them."""
 
     @property
     def is_empty(self) -> bool:
@@ -75,6 +85,20 @@ class _Share(msgspec.Struct):
         self.draft = draft
 
 
+class _Block(msgspec.Struct, eq=False):
+    """An open `with` block. `at_risk` has the drafts whose changes it has left to inner blocks."""
+
+    drafts: "Drafts"
+    at_risk: list[Draft] = []
+
+
+_BLOCKS: Final = ContextVar[tuple[_Block, ...]]("octopii_blocks", default=())
+"""The open blocks of this task or thread, the innermost first."""
+
+_ENDING: Final = ContextVar[set["Drafts"]]("octopii_ending")
+"""Has the drafts whose next commit ends a block. An argument cannot say so, because programs patch `commit()`."""
+
+
 class Drafts:
     """The drafts of one transaction object. Any thread may use it, but only one commit may be in flight."""
 
@@ -95,7 +119,7 @@ class Drafts:
             if share and share.has_seen_error:
                 del self._shares[_WRITER.get()]
             if self._draft.error is not None:
-                self._draft = Draft()
+                self._draft = Draft(restarter=_WRITER.get() if self._draft.changes else None)
             return self._draft
 
     def add(self, change: KeyChange) -> None:
@@ -108,8 +132,50 @@ class Drafts:
             draft.changes[change.key] = change
             self._shares.setdefault(_WRITER.get(), _Share(draft)).move_to(draft)
 
-    def drop(self, error: BaseException) -> None:
-        """Drop the draft, because a block has raised."""
+    def begin_block(self) -> None:
+        """Note that the calling task or thread enters a block."""
+        with self._lock:
+            draft = self.open()
+            draft.restarter = None
+            share = self._shares.get(_WRITER.get())
+            if share and share.draft is draft and (outer := self._innermost_block()):
+                outer.at_risk.append(draft)
+        _BLOCKS.set((_Block(self), *_BLOCKS.get()))
+
+    def abandon_block(self, error: BaseException | None) -> None:
+        """Drop the draft, because a block has raised. A program that calls `__exit__` itself may pass no error."""
+        self._leave_block()
+        self._drop(OctopiiError("the block was abandoned") if error is None else error)
+
+    @contextmanager
+    def ending_block(self) -> Iterator[None]:
+        """Surround the commit at the end of a block. Raises `OctopiiError` if an inner block has lost its changes."""
+        for draft in self._leave_block():
+            if (loss := draft.error) is not None:
+                self._drop(loss)
+                raise self._refuse(loss)
+
+        ending = {self}
+        token = _ENDING.set(ending)
+        try:
+            yield
+        finally:
+            _ENDING.reset(token)
+        if ending:  # a patched `commit()` has taken nothing, and the next block must not send it
+            with self._lock:
+                self._draft = Draft()
+                self._shares.pop(_WRITER.get(), None)
+
+    def _innermost_block(self) -> _Block | None:
+        return next((block for block in _BLOCKS.get() if block.drafts is self), None)
+
+    def _leave_block(self) -> list[Draft]:
+        """Forget the innermost block, and return its drafts at risk. Another task may have entered the block."""
+        block = self._innermost_block()
+        _BLOCKS.set(tuple(each for each in _BLOCKS.get() if each is not block))
+        return block.at_risk if block else []
+
+    def _drop(self, error: BaseException) -> None:
         with self._lock:
             draft = self._draft
             if draft.error is None and not draft.changes:
@@ -119,8 +185,11 @@ class Drafts:
                 draft.repeater = None
             self._note_error()
 
-    def take(self, *, ends_block: bool) -> Draft | None:
+    def take(self) -> Draft | None:
         """Return the draft that a commit has to send, if any. Raises `OctopiiError` if its caller has lost changes."""
+        ending = _ENDING.get(set())
+        ends_block = self in ending
+        ending.discard(self)  # a patched `commit()` may repeat the real one
         with self._lock:
             writer = _WRITER.get()
             draft = self._draft
@@ -137,6 +206,8 @@ class Drafts:
                 if draft.error is not None and draft.repeater is not writer:
                     raise self._refuse(draft.error)
 
+            if ends_block:
+                draft.restarter = None
             draft.error = None
             self._draft = Draft()
             return draft
@@ -148,6 +219,8 @@ class Drafts:
             # The end of a block may have sent only the changes of others, after its own were lost.
             if share and share.draft is draft and share.loss is None:
                 del self._shares[_WRITER.get()]
+        if draft.restarter is _WRITER.get() and not draft.changes:
+            warn_program(_NOTHING_STORED, RuntimeWarning)
 
     def on_error(self, draft: Draft, error: BaseException) -> None:
         """Note that it has failed. Raises `OctopiiError` if `error` would wrongly say that nothing was stored."""
