@@ -7,7 +7,7 @@ from octopii.base.network import is_loopback, parse_address
 from octopii.config import Config
 from octopii.errors import ConfigError
 
-_ANY_HOST = ("0.0.0.0", "::")
+_ANY_HOST = ("0.0.0.0", "::", "*")
 
 
 def with_own_entry(config: Config, *, may_choose_bind: bool = False) -> Config:

@@ -10,8 +10,10 @@ from urllib.parse import urlsplit
 import pytest
 
 from octopii import BlockingClient, BlockingNode, Config
+from octopii.base.network import is_loopback
 from octopii.http import HttpServer
 from octopii.net.connection import format_peer_address, open_listeners
+from octopii.own_entry import find_entry
 from octopii.testing.cluster import FAST_SETTINGS, TIMEOUT
 from tests.http.requests import request
 from tests.node.cluster import free_addresses
@@ -63,8 +65,8 @@ def test_the_wildcard_of_ipv6_serves_every_family_of_the_host(tmp_path: Path, mo
 
 
 @pytest.mark.parametrize("listener", ["node", "http"])
-def test_a_star_stands_for_all_interfaces(tmp_path: Path, monkeypatch, listener: str) -> None:
-    """A lookup would take it for the loopback interface. The sockets of this test only note what they are asked for."""
+def test_a_star_stands_for_all_interfaces_except_in_http(tmp_path: Path, monkeypatch, listener: str) -> None:
+    """HTTP must not become reachable through an upgrade. The sockets of this test only note what they are asked for."""
     asked = []
 
     class LoopbackSocket(socket.socket):
@@ -83,7 +85,16 @@ def test_a_star_stands_for_all_interfaces(tmp_path: Path, monkeypatch, listener:
         else:
             with HttpServer(BlockingNode(Config(data_dir=tmp_path)), "*"):
                 pass
-    assert asked == ["::" if socket.has_dualstack_ipv6() else "0.0.0.0"]
+    if listener == "node":
+        assert asked == ["::" if socket.has_dualstack_ipv6() else "0.0.0.0"]
+    else:
+        assert all(map(is_loopback, asked))  # only glibc resolves the name at all
+
+
+def test_a_star_finds_the_entry_with_its_port_on_loopback() -> None:
+    """It does so like 0.0.0.0."""
+    config = Config(bind_addr="*:5002", members=["127.0.0.1:5001", "127.0.0.1:5002"], insecure=True)
+    assert find_entry(config, "host") == "127.0.0.1:5002"
 
 
 def _has_ipv6_loopback() -> bool:

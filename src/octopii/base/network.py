@@ -41,13 +41,6 @@ def is_loopback(host: str) -> bool:
         return False
 
 
-def resolve_wildcard(host: str, *, has_ipv6: bool) -> str:
-    """Return the host to listen on. "::" and "*" stand for all addresses of IPv6 and IPv4, or of IPv4 without IPv6."""
-    if host in ("::", "*"):  # a lookup would take "*" for the loopback interface
-        return "::" if has_ipv6 else "0.0.0.0"
-    return host
-
-
 def is_wildcard(address: str) -> bool:
     """Whether "host:port" names all interfaces, as 0.0.0.0 and [::] do. Dialling it leads each host to itself."""
     host = address.rpartition(":")[0].strip("[]").lower().removeprefix("::ffff:")
