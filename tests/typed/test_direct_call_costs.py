@@ -121,3 +121,26 @@ def test_an_argument_of_another_type_is_checked_at_once():
     shop().count(orders(1000))
     with pytest.warns(RuntimeWarning, match="Expected `array`"):
         shop().count("pear")
+
+
+@pytest.mark.parametrize("earlier", [1, 1000], ids=["small", "large"])
+def test_a_small_argument_is_checked_in_the_first_calls_of_each_instance(earlier):
+    """A test that expects the warning does not depend on the tests before it."""
+    shop, _ = create_class(int)
+    good = orders(earlier)
+    for _ in range(60):
+        shop().count(good)
+    count = shop().count
+    for _ in range(5):
+        with pytest.warns(RuntimeWarning, match="another outcome"):
+            count(["pear"])
+
+
+def test_a_small_result_is_checked_in_the_first_calls_of_each_instance():
+    """That holds even after a large result of the same class."""
+    shop, results = create_class(Report)
+    results.append(Report(orders(1000)))
+    shop().read()
+    results.append(Report(["pear"]))
+    with pytest.warns(RuntimeWarning, match="not its return type"):
+        shop().read()

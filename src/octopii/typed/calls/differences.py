@@ -3,13 +3,19 @@
 Nothing here raises or changes the call, because tests that passed with an earlier release have to pass.
 """
 
+from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from itertools import islice
 from typing import Final
+from weakref import WeakKeyDictionary
+
+import msgspec
 
 from octopii.compat.deprecation import warn_program
 from octopii.environment import Environment
 from octopii.typed.calls.arguments import safe_repr
+from octopii.typed.encoding.sorted_sets import map_fields
 
 FREE_BYTES: Final = 2048
 """What may be checked before any check is skipped. That takes about a millisecond, as pytest does for one test."""
@@ -20,6 +26,12 @@ BYTES_PER_CHECK: Final = 64
 MAX_SHORT_ITEMS: Final = 16
 """Most tests have containers up to this length."""
 
+FIRST_CALLS: Final = 5
+"""So many calls of a method are checked on each instance if their values are small, whatever other tests have spent."""
+
+MAX_SMALL_OBJECTS: Final = 64
+"""A small value consists of at most so many objects. Its check takes a fraction of pytest's time for one test."""
+
 _CONTAINERS: Final = (dict, list, tuple)
 
 
@@ -28,19 +40,24 @@ class CheckBudget:
 
     After `FREE_BYTES`, each call pays for one byte. All instances of a class share the budget, because most tests
     create their own. Each kind of value has a separate budget, or one large state would turn off the check for the
-    following tests.
+    following tests. A test that expects a warning must not depend on earlier tests, hence `FIRST_CALLS`.
     """
 
     def __init__(self) -> None:
         self._spent_bytes: dict[object, int] = {}
+        self._calls_over_budget = WeakKeyDictionary[object, int]()
 
-    def skips(self, kind: object) -> bool:
-        """Count a call, and return whether it goes without a check."""
+    def skips(self, kind: object, value: object, tracker: object) -> bool:
+        """Count a call, and return whether it goes without a check. The `tracker` stands for its instance."""
         spent = self._spent_bytes.setdefault(kind, 0)
         if spent <= FREE_BYTES:
             return False
         self._spent_bytes[kind] = spent - 1
-        return True
+        calls = self._calls_over_budget.get(tracker, 0)
+        if calls >= FIRST_CALLS:
+            return True
+        self._calls_over_budget[tracker] = calls + 1
+        return not _is_small(value)
 
     def check(self, kind: object, value: object, environment: Environment, require: Callable[[], int]) -> None:
         """Warn of what `require` raises. Otherwise it returns the encoded size of `value`."""
@@ -49,6 +66,23 @@ class CheckBudget:
             size = require()
         # A check that has failed may have copied everything, but does not know the size.
         self._spent_bytes[kind] += BYTES_PER_CHECK + (size or len(safe_repr(value)))
+
+
+def _is_small(value: object) -> bool:
+    """Whether a value has at most `MAX_SMALL_OBJECTS`. The time for the answer does not grow with the value."""
+    found = [value]
+    for each in found:
+        if isinstance(each, dict):
+            found += islice(each.items(), MAX_SMALL_OBJECTS)
+        elif isinstance(each, list | tuple | set | frozenset | deque):
+            found += islice(each, MAX_SMALL_OBJECTS)
+        elif isinstance(each, msgspec.Struct):
+            found += (getattr(each, name, None) for name in each.__struct_fields__)
+        else:
+            map_fields(found.append, each)
+        if len(found) > MAX_SMALL_OBJECTS:
+            return False
+    return True
 
 
 def value_kind(value: object) -> object:
