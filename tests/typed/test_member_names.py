@@ -213,3 +213,15 @@ def test_migrate_state_needs_the_version_of_plain_values():
 def test_the_member_for_a_name_works_in_every_form():
     """The warning recommends it for the forms that cannot be detected."""
     assert kept(TEXT, "Status[x] is Status.PAID and Status[x] in {Status.PAID}", before_switch=True) == ["PAID"]
+
+
+def test_the_advice_on_empty_values_is_not_given_for_a_member_whose_value_is_zero():
+    """Its author has asked for that member."""
+    with warns() as caught:
+        kept(FROM_ZERO, "x == Status.PAID")
+    assert "empty value" not in str(caught[0].message)
+
+
+def test_a_zero_is_taken_for_a_filter_if_the_value_is_also_compared_with_none():
+    """The manual states this limit: the comparisons are those of `x not in (None, "", 0)`."""
+    assert kept(FROM_ZERO, "x not in (None, '') and x == 0", before_switch=True) == []
