@@ -9,7 +9,12 @@ _NOT_THE_PROGRAM = frozenset({"octopii", "abc", "click", "contextlib", "importli
 """Packages whose frames lie between the user's line and the warning."""
 
 _NOT_THE_CALLER = _NOT_THE_PROGRAM | {"django", "sqlalchemy", "weakref"}
-"""The same for a line that is only shown. Skipping these in `warn_program` would change which filters match."""
+"""Packages that `program_line` skips to find the user's line for pytest's summary.
+
+A program may reach Octopii through Django, SQLAlchemy or a finalizer, and a line in those packages would not help its
+author. `warn_program` does not skip them: Python matches warning filters against the module that a warning points at,
+so a program's existing filter for one of these modules would stop working.
+"""
 
 
 def is_ours(cls: type) -> bool:
