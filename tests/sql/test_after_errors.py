@@ -122,15 +122,63 @@ def test_a_loop_without_rollback_ends(connect, fails_at, attempts):
     assert numbers(connect) == [attempts]
 
 
-def test_a_loop_that_loses_each_of_its_transactions_ends(connect):
-    """Only the first error of its commit asks for a retry."""
-    db, errors = connect(), []
-    for _ in range(2):
-        db.execute(INSERT, (1,))
+def test_a_loss_to_a_permanent_error_ends_a_retry_loop(connect):
+    """Each attempt would meet that error again."""
+    db = connect()
+    db.execute(INSERT, (1,))
+    lose(db)
+    assert type(call_blocking(db, "commit")) is sqlite3.OperationalError
+
+
+@pytest.mark.filterwarnings(f"ignore:.*{UNCERTAIN}")
+@pytest.mark.parametrize("fails_at", ["statement", "commit"])
+def test_a_connection_that_is_always_in_a_transaction_recovers_without_a_rollback(connect, faults, fails_at):
+    """It refuses the first statement after the error, and no other."""
+    db = connect(transactions="sqlite3", autocommit=False)
+    db.execute(INSERT, (1,))
+    if fails_at == "statement":
         lose(db)
-        errors.append(type(call_blocking(db, "commit")))
-        db.rollback()
-    assert errors == [sql.SerializationFailure, sqlite3.OperationalError]
+    else:
+        faults.fail_next(Fault.REFUSED)
+        assert call_blocking(db, "commit")
+    with pytest.raises(sqlite3.OperationalError, match="call rollback"):
+        db.execute(INSERT, (2,))
+    for number in (3, 4):
+        db.execute(INSERT, (number,))
+        call_blocking(db, "commit")
+    assert numbers(connect) == ([4] if fails_at == "statement" else [3, 4])
+
+
+IMPLICIT_COMMITS = {
+    "block": lambda db: db.__exit__(None, None, None),
+    "isolation_level": lambda db: setattr(db, "isolation_level", None),
+    "autocommit": lambda db: setattr(db, "autocommit", True),
+    "script": lambda db: db.executescript("SELECT 1"),
+}
+
+
+@pytest.mark.parametrize("kind", IMPLICIT_COMMITS)
+def test_an_implicit_commit_does_not_repeat_a_failed_one(connect, faults, kind):
+    """The program has seen the error, and may have stored the row in another way."""
+    db = connect(transactions="sqlite3")
+    db.execute(INSERT, (1,))
+    faults.fail_next(Fault.REFUSED)
+    assert call_blocking(db, "commit")
+    IMPLICIT_COMMITS[kind](db)
+    assert numbers(connect) == []
+
+
+def test_an_async_block_does_not_repeat_a_failed_commit(cluster, connect, faults):
+    """Nor does it raise the error again that the program has caught."""
+
+    async def main():
+        async with sql.connect_async(cluster.addresses[1]) as db:
+            await db.execute(INSERT, (1,))
+            faults.fail_next(Fault.REFUSED)
+            assert await call_async(db, "commit")
+
+    asyncio.run(main())
+    assert numbers(connect) == []
 
 
 # --- going on after a statement ---------------------------------------------------------------------------------------
@@ -142,8 +190,9 @@ def test_an_import_that_skips_a_row_commits_no_part_of_its_rows(connect, mode):
     db = connect(transactions=mode)
     db.execute(INSERT, (1,))
     lose(db)
+    db.execute("WITH one AS (SELECT 1) SELECT * FROM one")
     db.execute(INSERT, (2,))
-    with pytest.raises(sql.SerializationFailure, match="UTF-8"):
+    with pytest.raises(sqlite3.OperationalError, match=r"(?s)nothing was committed.*UTF-8"):
         db.commit()
     assert numbers(connect) == []
 
@@ -388,4 +437,90 @@ def test_aiosqlite_warns_if_a_commit_follows_a_failed_one(connect, faults):
             await db.commit()
 
     with pytest.warns(RuntimeWarning, match="its own connection, also with aiosqlite"):
+        asyncio.run(main())
+
+
+def test_aiosqlite_does_not_send_the_failed_commit_of_another_task(connect, faults):
+    """That task has been told that nothing was committed, and repeats its row."""
+
+    async def main():
+        async with aiosqlite.Connection(lambda: connect(transactions="sqlite3"), 64) as db:
+            await asyncio.gather(db.execute(INSERT, (1,)), db.execute(INSERT, (2,)))
+            faults.fail_next(Fault.REFUSED)
+            assert all(await asyncio.gather(call_async(db, "commit"), call_async(db, "commit")))
+
+    asyncio.run(main())
+    assert numbers(connect) == []
+
+
+def test_a_task_learns_that_the_writes_of_its_children_are_lost(cluster, connect):
+    """That holds even if another task has committed all writes of its own."""
+
+    async def write_and_commit(db):
+        await db.execute(INSERT, (2,))
+        await db.commit()
+
+    async def main():
+        db = sql.connect_async(cluster.addresses[1])
+        await db.execute(INSERT, (1,))
+        await asyncio.gather(write_and_commit(db), write_and_commit(db))
+        await asyncio.gather(db.execute(INSERT, (3,)), db.execute(ENDS_TRANSACTION), return_exceptions=True)
+        assert await call_async(db, "commit")
+        await db.close()
+
+    asyncio.run(main())
+    assert numbers(connect) == [1, 2, 2]
+
+
+def test_a_shielded_rollback_counts_for_the_task_that_awaits_it(cluster, connect):
+    """Its next commit succeeds. It warns, because the rollback could be that of another handler."""
+
+    async def main():
+        async with sql.connect_async(cluster.addresses[1]) as db:
+            await db.execute(INSERT, (1,))
+            assert await call_async(db, "execute", ENDS_TRANSACTION)
+            await asyncio.shield(db.rollback())
+            await db.execute(INSERT, (2,))
+
+    with pytest.warns(RuntimeWarning, match=UNCERTAIN):
+        asyncio.run(main())
+    assert numbers(connect) == [2]
+
+
+def test_a_shielded_rollback_without_an_error_gives_no_warning(cluster, connect):
+    """Programs roll back like this when they are cancelled."""
+
+    async def main():
+        async with sql.connect_async(cluster.addresses[1]) as db:
+            await db.execute(INSERT, (1,))
+            await asyncio.shield(db.rollback())
+            await db.execute(INSERT, (2,))
+
+    asyncio.run(main())
+    assert numbers(connect) == [2]
+
+
+def test_a_commit_warns_if_the_dropped_writes_were_those_of_ended_tasks(cluster, connect):
+    """Before Python 3.12, `wait_for` runs each call in a task of its own, which hides the handler that has made it."""
+
+    async def main():
+        db = sql.connect_async(cluster.addresses[1])
+        for call in [db.execute(INSERT, (1,)), db.execute(INSERT, (2,)), db.rollback(), db.commit(), db.close()]:
+            await asyncio.create_task(call)
+
+    with pytest.warns(RuntimeWarning, match=UNCERTAIN):
+        asyncio.run(main())
+
+
+def test_aiosqlite_warns_if_an_empty_commit_follows_the_rollback_of_a_loss(connect):
+    """It is probably the commit of another task, whose row was dropped too."""
+
+    async def main():
+        async with aiosqlite.Connection(lambda: connect(transactions="sqlite3"), 64) as db:
+            await db.execute(INSERT, (1,))
+            assert await call_async(db, "execute", ENDS_TRANSACTION)
+            await db.rollback()
+            await db.commit()
+
+    with pytest.warns(RuntimeWarning, match=UNCERTAIN):
         asyncio.run(main())

@@ -42,7 +42,7 @@ def commit(state, error=None):
     outcome = "nothing" if state.transaction is None else f"{state.transaction.writes} stored"
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
-        state.on_committed(may_hide_callers=False)
+        state.on_committed()
     return outcome + (", warns" if caught else "")
 
 

@@ -1,14 +1,12 @@
 """Recognises the transactions that only delete, which a cluster accepts while its memory or disks are full."""
 
 from octopii.sql.messages import CommitJobs, Execute, Upload, decode_command
-from octopii.sql.tokens import first_word, tokens
+from octopii.sql.tokens import main_verb
 
 _DELETING = frozenset({"delete", "drop"})
 
 _HARMLESS = frozenset({"", "select", "values", "savepoint", "release", "rollback"})
 """What a transaction that deletes may also contain. An ORM reads the rows first, and may nest transactions."""
-
-_STATEMENT_WORDS = frozenset({"select", "values", "insert", "replace", "update", "delete"})
 
 
 def only_deletes(command: bytes) -> bool:
@@ -22,17 +20,4 @@ def only_deletes(command: bytes) -> bool:
     if not isinstance(message, Execute) and message.transaction.uploaded_bytes:
         return False
     statements = message.statements if isinstance(message, Execute) else message.transaction.statements
-    return all(_verb(statement.text) in _DELETING | _HARMLESS for statement in statements)
-
-
-def _verb(sql: str) -> str:
-    """Return the word that says what a statement does. After WITH, it follows the parenthesis of the last table."""
-    word = first_word(sql)
-    if word != "with":
-        return word
-    depth, previous = 0, ""
-    for token in tokens(sql):
-        if not depth and previous == ")" and token.lower() in _STATEMENT_WORDS:
-            return token.lower()
-        depth, previous = depth + (token == "(") - (token == ")"), token
-    return word
+    return all(main_verb(statement.text) in _DELETING | _HARMLESS for statement in statements)

@@ -86,8 +86,12 @@ class Connection(ConnectionBase):
                 assert isinstance(self._calls, BlockingClient)
                 close_after_turn_blocking(self._calls)
 
-    def _commit_for_autocommit(self) -> None:
-        self.commit()
+    def _commit_implicitly(self) -> None:
+        """Only the program's own `commit` may repeat a commit that has raised. It may have gone on elsewhere."""
+        if self._runner.state.has_reported_loss:
+            self.rollback()
+        else:
+            self.commit()
 
     def __enter__(self) -> Self:
         return self
@@ -100,7 +104,7 @@ class Connection(ConnectionBase):
             self.rollback()
             return
         try:
-            self.commit()
+            self._commit_implicitly()
         except sqlite3.Error:
             self.rollback()
             raise
@@ -157,7 +161,8 @@ class AsyncConnection(ConnectionBase):
         self, kind: type[BaseException] | None, _error: BaseException | None, _at: TracebackType | None
     ) -> None:
         """Commit, or roll back after an exception; then close the connection, which belongs to its event loop."""
+        commits = kind is None and not self._runner.state.has_reported_loss  # as in `Connection._commit_implicitly`
         try:
-            await (self._runner.commit(has_span=True) if kind is None else self._runner.roll_back(has_span=True))
+            await (self._runner.commit(has_span=True) if commits else self._runner.roll_back(has_span=True))
         finally:
             await self.close()

@@ -58,7 +58,7 @@ class Sqlite3Connection(Connection):
 
     def __init__(self, calls: Calls, *, autocommit: int | None, timeout: Duration | None, **options: Any) -> None:
         super().__init__(calls, transactions="locking", autocommit=None, timeout=call_timeout(timeout), **options)
-        self._runner.is_stand_in = True
+        self._runner.state.callers.expect_file = True
         self._isolation_level = None if self._runner.autocommit else self._runner.isolation_level
         self.autocommit = LEGACY_TRANSACTION_CONTROL if autocommit is None else autocommit
 
@@ -83,6 +83,8 @@ class Sqlite3Connection(Connection):
         if not isinstance(autocommit, bool) and autocommit != LEGACY_TRANSACTION_CONTROL:
             raise ValueError(f"autocommit has to be True, False or LEGACY_TRANSACTION_CONTROL (-1), not {autocommit!r}")
         self._runner.check_open()
+        if self._runner.state.has_reported_loss:
+            super().rollback()  # as in `_commit_implicitly`
         self._runner.sqlite3_autocommit = autocommit
         self._update_mode()
         if autocommit is True:
@@ -100,7 +102,7 @@ class Sqlite3Connection(Connection):
         self._isolation_level = None if level is None else check_isolation_level(level)
         self._update_mode()
         if level is None:
-            self.commit()
+            self._commit_implicitly()
 
     def _update_mode(self) -> None:
         needs_begin = self.autocommit != LEGACY_TRANSACTION_CONTROL or self._isolation_level is None

@@ -117,6 +117,26 @@ class Transactions(TransactionTestCase):
             Order.objects.create(item="next")
         assert ([order.item for order in Order.objects.all()], hooks) == (["next"], [])
 
+    def test_a_block_raises_if_its_first_inner_block_has_lost_the_transaction(self):
+        """An import that skips the rows that raise would otherwise skip all, and end without an error."""
+        with self.assertRaisesMessage(DatabaseError, "nothing was committed"), transaction.atomic():
+            with self.assertRaisesMessage(IntegrityError, "row id"), transaction.atomic():
+                Order.objects.raw(LAST_ROW)[0]
+            self.assertRaisesMessage(transaction.TransactionManagementError, "outermost", Order.objects.count)
+
+    def test_a_commit_without_autocommit_raises_if_a_block_has_lost_the_transaction(self):
+        """Later blocks run, and a rollback makes the connection usable."""
+        transaction.set_autocommit(False)
+        self.addCleanup(transaction.set_autocommit, True)
+        Order.objects.create(item="first")
+        with self.assertRaisesMessage(IntegrityError, "row id"), transaction.atomic():
+            Order.objects.raw(LAST_ROW)[0]
+        with transaction.atomic():
+            Order.objects.count()
+        self.assertRaisesMessage(DatabaseError, "an earlier error", transaction.commit)
+        transaction.rollback()
+        assert not Order.objects.exists()
+
     def test_jobs_follow_transactions_and_savepoints(self):
         """Outside of a transaction, a job is made at once."""
         kept = [enqueue(note, "alone")]

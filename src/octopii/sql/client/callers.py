@@ -6,6 +6,7 @@ several callers, and then it means nothing who calls. `tells_apart` says which o
 """
 
 import asyncio
+import threading
 from collections.abc import Callable, Iterable
 from enum import Flag, auto
 from weakref import WeakKeyDictionary
@@ -31,17 +32,19 @@ class Callers:
     """The fate of each caller. A thread or task that has ended is forgotten."""
 
     def __init__(self, find_current: Callable[[], object]) -> None:
-        self.is_shared: bool = False
+        self.is_concurrent: bool = False
         """Whether a commit has ever waited for a write or another commit, which no single transaction would do."""
         self.is_pooled: bool = False
         """Whether a pool lends the connection to one user at a time. A thread may come back as another user."""
+        self.expect_file: bool = False
+        """Whether the program takes the connection for one of `sqlite3`."""
         self._find_current = find_current
         self._fates = WeakKeyDictionary[object, Fate]()
 
     @property
     def current(self) -> object:
         """The thread or task that makes this call."""
-        return self if self.is_pooled and not self.is_shared else self._find_current()
+        return self if self.is_pooled and not self.is_concurrent else self._find_current()
 
     @property
     def fate(self) -> Fate:
@@ -52,6 +55,16 @@ class Callers:
     def is_known(self) -> bool:
         """Whether the current caller has ever run a statement."""
         return self.current in self._fates
+
+    @property
+    def is_task(self) -> bool:
+        """Whether the current caller is a task."""
+        return isinstance(self.current, asyncio.Task)
+
+    @property
+    def may_hide_tasks(self) -> bool:
+        """Whether the current caller may be the one thread on which aiosqlite runs the calls of all tasks."""
+        return self.expect_file and not self.is_pooled and self.current is not threading.main_thread()
 
     def on_statement(self) -> None:
         """The current caller runs a statement."""
@@ -87,9 +100,9 @@ class Callers:
 
     def tells_apart(self, transaction: OpenTransaction | None) -> bool:
         """Whether the current caller speaks only for its own writes, and other callers will end theirs."""
-        if self.is_shared:
+        if self.is_concurrent:
             return True
-        if not (self.is_known and isinstance(self.current, asyncio.Task)):
+        if not (self.is_known and self.is_task):
             return False
         return transaction is None or not transaction.writes or bool(self.writers(transaction))
 
@@ -97,3 +110,9 @@ class Callers:
         """Return the callers that have written in a transaction, without the tasks that have ended."""
         writers = () if transaction is None else transaction.writers
         return {each for each in writers if not (isinstance(each, asyncio.Task) and each.done())}
+
+    def may_miss_writers(self, transaction: OpenTransaction) -> bool:
+        """Whether somebody else than its known writers may expect the writes of a transaction to be stored."""
+        if self.is_concurrent and not self.is_task:
+            return True  # the threads of a pool work for changing tasks
+        return len(self.writers(transaction)) < transaction.writer_count  # a task that has ended may have had a parent

@@ -11,13 +11,12 @@ has raised keeps raising until the next statement. No statement is refused, so a
     RESTARTED   RESTARTED               is sent, and warns unless the transaction looks like a retry
 
 A statement whose error drops earlier writes leads to LOST. A commit that raises leads to UNSENT or FAILED. A commit
-that returns and a rollback lead to INTACT.
+that returns and a rollback lead to INTACT. The one exception to the rule is `refuse_once`.
 
 The phase belongs to the connection. If threads or tasks share it, one of them can end a phase while another still takes
 its writes for safe. So each caller also has a `Fate`, which only its own commit or rollback ends.
 """
 
-import asyncio
 import sqlite3
 from enum import Enum, auto
 from typing import Final
@@ -34,17 +33,17 @@ _DROPPED: Final = (
     "nothing was committed; call rollback(), and repeat the transaction"
 )
 _ENDED: Final = (
-    "an earlier error has ended this transaction, so commit() cannot save its writes; call rollback(), and run its "
-    "statements again when the cause is removed"
+    "nothing was committed: an earlier error has ended this transaction, and commit() cannot save its writes; call "
+    "rollback(), remove the cause, and run the statements again"
 )
 _UNKNOWN: Final = (
     "the outcome is unknown: an error has ended this transaction, but some or all of its writes may be committed; call "
-    "rollback(), and check the data before you repeat it. Threads or tasks each need their own connection"
+    "rollback(), and check the data before you repeat it"
 )
 _UNCERTAIN_RETRY: Final = (
     "commit() has succeeded, but it may not cover the writes of its caller: a failed commit or the rollback of another "
-    "thread or task has ended an earlier transaction of this connection. Call rollback() after an error, and give each "
-    "thread or task its own connection, also with aiosqlite"
+    "thread or task has dropped earlier writes of this connection. Call rollback() after an error, make all calls of a "
+    "transaction in one thread or task, and give each of these its own connection, also with aiosqlite"
 )
 
 
@@ -74,13 +73,15 @@ class TransactionState:
         self.callers: Final = callers
         self.transaction: OpenTransaction | None = None
         self.phase: Phase = Phase.INTACT
-        self.changes: int = 0
+        self.activity: int = 0
         """The number of writes and commits so far."""
         self._unsent: tuple[OpenTransaction, object] | None = None  # in UNSENT, with the caller of its commit
         self._cause = ""  # only the text: a traceback would keep the connection alive, and with it the turn
         self._is_unknown = False  # whether the last transaction that failed may be committed, at least in part
+        self._is_permanent = False  # in LOST, whether a retry would meet the same error again
+        self._has_refused = False  # whether `refuse_once` has raised since the last error
+        self._has_missed_writers = False  # whether writes were dropped whose callers may have no mark
         self._writes_to_repeat = 0  # a transaction with fewer writes is no retry of the last one that failed
-        self._permanent_losses = 0  # since the last successful commit, by errors that a retry would meet again
 
     # --- statements ---------------------------------------------------------------------------------------------------
 
@@ -101,13 +102,30 @@ class TransactionState:
         if self.phase in (Phase.UNSENT, Phase.FAILED):
             self._enter(Phase.RESTARTED)
 
+    def on_begin(self, *, is_autocommit: bool) -> None:
+        """BEGIN has succeeded, so the program takes its last transaction for ended."""
+        # Without autocommit, a dialect also sends BEGIN for a savepoint, and the program may have overlooked a loss.
+        if is_autocommit or not self.has_unreported_loss:
+            self.acknowledge()
+        self.on_statement()
+
+    def refuse_once(self) -> None:
+        """Raise for the first statement after an error. That is for a connection that is always in a transaction."""
+        if self.phase not in _REFUSING or self._has_refused:
+            return
+        self._has_refused = True
+        if self.phase is Phase.UNSENT:
+            self._enter(Phase.FAILED)  # the next commit is meant for this statement
+        raise self._error(sqlite3.OperationalError("an error has ended the last transaction, so call rollback()"))
+
     def on_write(self, transaction: OpenTransaction) -> None:
         """A statement or a job has become a part of this transaction."""
         if transaction.is_statement:
             return  # its own error tells the caller all that there is to know
         transaction.writes += 1
+        transaction.writer_count += self.callers.current not in transaction.writers
         transaction.writers.add(self.callers.current)
-        self.changes += 1
+        self.activity += 1
 
     def on_write_alone(self) -> None:
         """A statement or a job is committed by itself. After a loss, the program may take it for a part of that."""
@@ -119,9 +137,8 @@ class TransactionState:
         transaction = self.transaction
         if transaction is not None and (transaction.writes or counts_reads):
             self._is_unknown = self._is_unknown and self.phase is Phase.LOST
-            self._permanent_losses += not _is_retryable(error)
-            self._cause = repr(error)
-            self._enter(Phase.LOST)
+            self._is_permanent = not _is_retryable(error)
+            self._on_error(error, Phase.LOST)
         self._drop(Fate.DROPPED)
 
     def on_rollback(self) -> None:
@@ -134,12 +151,20 @@ class TransactionState:
             # them would get an error and roll back in turn, without end.
             callers.settle()
         else:
-            self.on_rollback_by_sqlite()
+            self.roll_back()
 
-    def on_rollback_by_sqlite(self) -> None:
-        """The transaction ends as it would on a file, and the current caller knows that."""
-        is_certain = self.callers.tells_apart(self.transaction) or Fate.DROPPED in self.callers.fate
-        self._drop(Fate.DROPPED if is_certain else Fate.SUSPECTED)
+    def roll_back(self) -> None:
+        """End the transaction as a file would, with the knowledge of the current caller."""
+        callers = self.callers
+        if callers.tells_apart(self.transaction) or Fate.DROPPED in callers.fate:
+            self._drop(Fate.DROPPED)
+        elif callers.is_known or not callers.is_task:
+            self._drop(Fate.SUSPECTED)
+        else:  # probably the task of `asyncio.shield`, so a writer that goes on with a statement has asked for this
+            self._drop(Fate.SUSPECTED | Fate.REPORTED)
+        if not (callers.is_known or callers.is_concurrent):
+            callers.assume_retry()  # this caller has run no statement, so it acts for one that has
+        self._writes_to_repeat = 0  # any transaction may follow a rollback
         self.acknowledge()
 
     def acknowledge(self) -> None:
@@ -161,23 +186,29 @@ class TransactionState:
 
     @property
     def has_unreported_loss(self) -> bool:
-        """Whether, moreover, no commit has told the current caller."""
+        """Whether writes of the current caller may be dropped, and no commit has told it yet."""
         fate = self.callers.fate
         return self.phase is Phase.LOST or (Fate.DROPPED in fate and Fate.REPORTED not in fate)
 
-    def describe_loss(self) -> sqlite3.Error:
-        """Return the error of a connection that refuses statements in the phase LOST."""
-        return sqlite3.OperationalError(
-            f"an error has ended the last transaction, so call rollback() first: {self._cause}"
-        )
+    @property
+    def has_reported_loss(self) -> bool:
+        """Whether the last commit has raised, and the current caller has run no statement since."""
+        if self.has_unreported_loss:
+            return False
+        if self.phase in _REFUSING:
+            return True
+        return Fate.DROPPED in self.callers.fate and self.callers.tells_apart(self.transaction)
+
+    def on_commit_admitted(self, earlier_activity: int) -> None:
+        """A commit has got the connection. `earlier_activity` is the `activity` from before it waited for that."""
+        self.callers.is_concurrent |= earlier_activity != self.activity
 
     def start_commit(self) -> bool:
         """Return whether the commit goes ahead, or has nothing to do. Raises if it would cover up dropped writes."""
         callers = self.callers
         if self._unsent is not None and self._unsent[1] is callers.current:
             self.transaction = self._unsent[0]
-            callers.settle()
-            self._enter(Phase.RESTARTED)
+            self.acknowledge()
         elif self.phase in _REFUSING and self._is_bystander():
             callers.settle()
             return False
@@ -189,15 +220,20 @@ class TransactionState:
             raise self._refuse_for_caller()
         return True
 
-    def on_committed(self, *, may_hide_callers: bool) -> None:
-        """The commit has succeeded. The current caller `may_hide_callers` if it may run the calls of many tasks."""
+    def on_committed(self) -> None:
+        """The commit has succeeded. Warns if its caller may take writes for saved that were dropped earlier."""
         callers = self.callers
-        may_hide_callers = may_hide_callers or (callers.is_shared and not callers.is_known)
-        is_doubtful = self.phase is Phase.RESTARTED and (may_hide_callers or not self._looks_like_retry())
-        warns = is_doubtful or Fate.SUSPECTED in callers.fate
+        is_for_another = callers.is_concurrent and not callers.is_known
+        # A file keeps the transaction of a failed commit, so a program for a file would not repeat its statements.
+        is_retry = self._looks_like_retry() and not (callers.expect_file or is_for_another)
+        is_doubtful = self.phase is Phase.RESTARTED and not is_retry
+        has_writes = self.transaction is not None and self.transaction.writes > 0
+        may_be_of_missed_writer = self._has_missed_writers and (callers.is_concurrent or not has_writes)
+        warns = is_doubtful or may_be_of_missed_writer or Fate.SUSPECTED in callers.fate
+
         callers.on_stored(self.transaction)
-        self.changes += 1
-        self._permanent_losses = 0
+        self.activity += 1
+        self._has_missed_writers = False
         self.end()
         self.acknowledge()
         if warns:
@@ -209,14 +245,13 @@ class TransactionState:
         if transaction is None:  # a signal handler has ended it
             return error
         others = callers.writers(transaction) - {callers.current}
-        is_bystander = bool(others) and self._is_bystander()
+        is_bystander = bool(others) and self._is_bystander() and not callers.may_miss_writers(transaction)
         is_partial = Fate.STORED in callers.fate
 
-        self.changes += 1
-        self._cause = repr(error)
+        self.activity += 1
         self._is_unknown = _may_be_committed(error)
         self._drop(Fate.DROPPED | Fate.STORED if self._is_unknown else Fate.DROPPED)
-        self._enter(Phase.FAILED)
+        self._on_error(error, Phase.FAILED)
         self._on_reported()
         if isinstance(error, sqlite3.IntegrityError):
             self._writes_to_repeat += 1  # a file keeps the transaction, so programs add the missing row and commit
@@ -230,17 +265,20 @@ class TransactionState:
             return self._error(sqlite3.OperationalError(_UNKNOWN))
         # The members validate a commit without the turn, but they delete an upload when its turn ends.
         is_whole = not (transaction.uploaded_bytes or transaction.failure)
-        if is_whole and not others and _is_retryable(error) and not isinstance(error, SerializationFailure):
-            self.phase = Phase.UNSENT
+        is_unsent = _is_retryable(error) and not isinstance(error, SerializationFailure)
+        # If the next commit may be that of another writer, it must not store what this caller takes for lost.
+        if is_whole and is_unsent and not (others or callers.may_hide_tasks):
+            self._enter(Phase.UNSENT)
             self._unsent = transaction, callers.current
         return error
 
     def _refuse_for_connection(self) -> sqlite3.Error:
         """Return the error of a commit in a phase that refuses it."""
-        is_news = self.has_unreported_loss
+        is_permanent = self.phase is Phase.LOST and self._is_permanent
+        may_retry = self.has_unreported_loss and not is_permanent
         self._drop(Fate.DROPPED)
         self._enter(Phase.FAILED)
-        return self._refuse(is_news=is_news, is_unknown=self._is_unknown)
+        return self._refuse(may_retry=may_retry, is_unknown=self._is_unknown)
 
     def _refuse_for_caller(self) -> sqlite3.Error:
         """Return the error of a caller whose writes were dropped, while other callers have gone on."""
@@ -250,17 +288,22 @@ class TransactionState:
             self._drop(Fate.DROPPED)
         elif callers.current in writers or not callers.tells_apart(self.transaction):
             callers.mark([callers.current], Fate.STORED)  # the others will commit the rest of its writes
-        return self._refuse(is_news=Fate.REPORTED not in callers.fate, is_unknown=False)
+        return self._refuse(may_retry=Fate.REPORTED not in callers.fate, is_unknown=False)
 
-    def _refuse(self, *, is_news: bool, is_unknown: bool) -> sqlite3.Error:
-        """Only the first error is retryable, or a loop that repeats nothing but its commit would never end."""
+    def _refuse(self, *, may_retry: bool, is_unknown: bool) -> sqlite3.Error:
+        """No loop would end if a repeated commit were retryable, or the loss of writes to a permanent error."""
         self._on_reported()
         if is_unknown or Fate.STORED in self.callers.fate:
             return self._error(sqlite3.OperationalError(_UNKNOWN))
-        # The first permanent error may be that of an earlier request. After the second, the retries themselves fail.
-        if is_news and self._permanent_losses < 2:
+        if may_retry:
             return self._error(SerializationFailure(_DROPPED))
         return self._error(sqlite3.OperationalError(_ENDED))
+
+    def _on_error(self, error: BaseException, phase: Phase) -> None:
+        self._cause = repr(error)
+        self._has_refused = False
+        self._has_missed_writers |= self.callers.may_hide_tasks
+        self._enter(phase)
 
     def _on_reported(self) -> None:
         # A caller that only commits the writes of others runs no statement that could end this mark.
@@ -275,16 +318,19 @@ class TransactionState:
     def _is_bystander(self) -> bool:
         """Whether another task has committed all writes of this one, so that the loss concerns only other tasks."""
         callers = self.callers
-        is_task = isinstance(callers.current, asyncio.Task)  # a thread of a pool may commit for another one
-        return is_task and callers.fate is Fate.STORED and callers.current not in callers.writers(self.transaction)
+        # A thread of a pool may commit for another thread, and a task for the tasks that it has awaited.
+        if not (callers.is_concurrent and callers.is_task) or self._has_missed_writers:
+            return False
+        return callers.fate is Fate.STORED and callers.current not in callers.writers(self.transaction)
 
     def _looks_like_retry(self) -> bool:
-        return self.transaction is not None and 0 < self._writes_to_repeat <= self.transaction.writes
+        return self.transaction is not None and self.transaction.writes >= max(1, self._writes_to_repeat)
 
     def _drop(self, fate: Fate) -> None:
         if self.transaction is not None and self.transaction.writes:
             self.callers.mark(self.transaction.writers, fate)
             self._writes_to_repeat = self.transaction.writes
+            self._has_missed_writers |= self.callers.may_miss_writers(self.transaction)
         self.end()
 
     def _enter(self, phase: Phase) -> None:
