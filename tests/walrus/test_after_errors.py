@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import errno
+import gc
 import logging
 import shutil
 import sys
@@ -127,6 +128,46 @@ def test_a_cancelled_read_confirms_only_what_was_read_before(disk, max_bytes):
 
     asyncio.run(main())
     assert disk.cursor() == 1
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_a_close_confirms_no_entry_whose_consumer_was_cancelled_at_work(disk, is_replaced):
+    """A service stops like this, and its block sees no exception. A later consumer's entry counts as usual."""
+
+    async def consume(log, is_working):
+        await log.read_next("t")
+        await log.read_next("t")
+        is_working.set()
+        await asyncio.Future()
+
+    async def main():
+        async with AsyncWalrus("/orders", consistency=AtLeastOnce(1)) as log:
+            is_working = asyncio.Event()
+            consumer = asyncio.create_task(consume(log, is_working))
+            await is_working.wait()
+            consumer.cancel()
+            await asyncio.wait([consumer])
+            if is_replaced:
+                await log.read_next("t")
+
+    asyncio.run(main())
+    assert disk.cursor() == (3 if is_replaced else 1)
+
+
+def test_a_sync_that_nobody_awaits_leaves_no_traceback_after_a_close(disk, caplog):
+    """Its `LogClosed` concerns nobody."""
+
+    async def main():
+        async with AsyncWalrus("/orders") as log:
+            sync = asyncio.create_task(log.sync())
+            await asyncio.sleep(0)
+            sync.cancel()
+            log._walrus.close()
+            await asyncio.wait(asyncio.all_tasks() - {asyncio.current_task()})
+
+    asyncio.run(main())
+    gc.collect()
+    assert "never retrieved" not in caplog.text
 
 
 def test_a_cancelled_read_leaves_its_entry_to_the_other_consumer(disk):
