@@ -13,6 +13,7 @@ from sqlalchemy import create_engine, exc, text
 from sqlalchemy.orm import Session
 
 from octopii import sql, task
+from octopii.sql.client import sender
 from tests.sql.careless_programs import ENDS_TRANSACTION, INSERT, call_async, call_blocking
 from tests.sql.faulty_calls import Fault, faults  # noqa: F401
 from tests.sql.locking_connections import cluster, connect, rows  # noqa: F401
@@ -105,6 +106,19 @@ def test_a_commit_that_cannot_be_repeated_ends_a_loop_of_commits(connect, faults
     assert numbers(connect)[-1] == 2
 
 
+def test_a_commit_does_not_say_locked_after_an_upload_has_waited_in_vain(connect, monkeypatch):
+    """That transaction can never be committed, so a loop must not wait for it."""
+    monkeypatch.setattr(sender, "MAX_OPTIMISTIC_BYTES", 1)
+    db, holder = connect(transactions="optimistic", busy_timeout=0), connect()
+    db.execute(INSERT, (1,))
+    holder.execute("BEGIN IMMEDIATE")
+    assert "locked" in str(call_blocking(db, "execute", INSERT, (2,)))
+    holder.rollback()
+    with pytest.raises(sqlite3.OperationalError, match="the turn to write did not come") as caught:
+        db.commit()
+    assert "locked" not in str(caught.value)
+
+
 @pytest.mark.parametrize(("fails_at", "attempts"), [("commit", 2), ("statement", 3)])
 def test_a_loop_without_rollback_ends(connect, fails_at, attempts):
     """After a failed statement it pays one more attempt, because its calls are those of an import that skips a row."""
@@ -195,6 +209,27 @@ def test_an_import_that_skips_a_row_commits_no_part_of_its_rows(connect, mode):
     with pytest.raises(sqlite3.OperationalError, match=r"(?s)nothing was committed.*UTF-8"):
         db.commit()
     assert numbers(connect) == []
+
+
+def test_a_failed_rollback_to_a_savepoint_leaves_the_loss_certain(connect):
+    """It runs outside of a transaction, but commits nothing."""
+    db = connect()
+    db.execute(INSERT, (1,))
+    db.execute("SAVEPOINT block")
+    lose(db)
+    assert call_blocking(db, "execute", "ROLLBACK TO block")
+    with pytest.raises(sqlite3.OperationalError, match="nothing was committed"):
+        db.commit()
+
+
+def test_a_lost_transaction_that_has_only_read_costs_no_further_error(connect):
+    """No writes were dropped."""
+    db = connect(autocommit=True)
+    db.execute("BEGIN")
+    lose(db)
+    with db:
+        db.execute(INSERT, (1,))
+    assert numbers(connect) == [1]
 
 
 def test_a_script_does_not_hide_a_loss(connect):
@@ -473,7 +508,7 @@ def test_a_task_learns_that_the_writes_of_its_children_are_lost(cluster, connect
 
 
 def test_a_shielded_rollback_counts_for_the_task_that_awaits_it(cluster, connect):
-    """Its next commit succeeds. It warns, because the rollback could be that of another handler."""
+    """Its next commit succeeds without a warning."""
 
     async def main():
         async with sql.connect_async(cluster.addresses[1]) as db:
@@ -482,8 +517,7 @@ def test_a_shielded_rollback_counts_for_the_task_that_awaits_it(cluster, connect
             await asyncio.shield(db.rollback())
             await db.execute(INSERT, (2,))
 
-    with pytest.warns(RuntimeWarning, match=UNCERTAIN):
-        asyncio.run(main())
+    asyncio.run(main())
     assert numbers(connect) == [2]
 
 
@@ -523,4 +557,34 @@ def test_aiosqlite_warns_if_an_empty_commit_follows_the_rollback_of_a_loss(conne
             await db.commit()
 
     with pytest.warns(RuntimeWarning, match=UNCERTAIN):
+        asyncio.run(main())
+
+
+def test_a_commit_in_a_child_task_can_be_repeated(cluster, connect, faults):
+    """Before Python 3.12, `wait_for(db.commit())` runs in such a task."""
+
+    async def main():
+        async with sql.connect_async(cluster.addresses[1]) as db:
+            await db.execute(INSERT, (1,))
+            faults.fail_next(Fault.REFUSED)
+            assert await asyncio.create_task(call_async(db, "commit"))
+            assert await asyncio.create_task(call_async(db, "commit")) is None
+
+    asyncio.run(main())
+    assert numbers(connect) == [1]
+
+
+def test_a_block_raises_if_only_another_task_has_seen_its_commit_fail(cluster, connect, faults):
+    """Its end stands for the writes of its children."""
+
+    async def write_and_commit(db):
+        await db.execute(INSERT, (1,))
+        faults.fail_next(Fault.REFUSED)
+        assert await call_async(db, "commit")
+
+    async def main():
+        async with sql.connect_async(cluster.addresses[1]) as db:
+            await asyncio.create_task(write_and_commit(db))
+
+    with pytest.raises(sqlite3.OperationalError, match="nothing was committed"):
         asyncio.run(main())

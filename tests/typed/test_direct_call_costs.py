@@ -1,10 +1,12 @@
 """The checks of direct calls copy a bounded amount for each call, and still find most differences."""
 
+from contextlib import nullcontext
 from dataclasses import dataclass
 
 import pytest
 
 from octopii import TypedStateMachine, command, query
+from octopii.typed.calls import differences
 
 
 @dataclass
@@ -62,6 +64,18 @@ def test_a_large_result_is_not_checked_at_each_call(hint, transactional, method)
     results.append(Report(orders(1000)) if hint is Report else orders(1000))
     getattr(shop(), method)()
     assert copies_during(lambda: getattr(shop(), method)(), 3) == (3000 if transactional else 0)
+
+
+def test_a_long_string_is_not_checked_on_each_instance(monkeypatch):
+    """It is one object, but not a small value."""
+    shop, results = create_class(str)
+    results.append("x" * 100_000)
+    shop().read()
+    checks = []
+    monkeypatch.setattr(differences, "warn_of_differences", lambda _: checks.append(1) or nullcontext())
+    for _ in range(5):
+        shop().read()
+    assert not checks
 
 
 def test_a_large_argument_is_not_checked_at_each_call():

@@ -69,7 +69,8 @@ class Connection(ConnectionBase):
 
         Raises `SerializationFailure` if the transaction has to be repeated, also if an earlier error has dropped some
         of its writes. If an `OperationalError` says that the outcome is unknown, the transaction may have been
-        committed, once. After any other retryable error, you can call `commit` again, before any other call.
+        committed, once. After any other retryable error, a further `commit` sends the transaction again if that is
+        safe, and otherwise raises an error that is not retryable.
         """
         blocking(TransactionRunner.commit)(self._runner, has_span=True)
 
@@ -87,7 +88,7 @@ class Connection(ConnectionBase):
                 close_after_turn_blocking(self._calls)
 
     def _commit_implicitly(self) -> None:
-        """Only the program's own `commit` may repeat a commit that has raised. It may have gone on elsewhere."""
+        """Commit, but repeat no commit that has raised: the program may have stored its rows in another way."""
         if self._runner.state.has_reported_loss:
             self.rollback()
         else:

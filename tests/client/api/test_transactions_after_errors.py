@@ -422,6 +422,19 @@ def test_a_block_raises_if_an_inner_block_has_lost_its_changes(kind, error, cont
     assert not run_program(kind, program, "no leader")
 
 
+def test_a_commit_in_a_block_raises_if_an_inner_block_has_lost_its_changes():
+    """It does not store the later changes alone."""
+    tx, store = blocking_transaction("no leader")
+    with contextlib.suppress(OctopiiError), tx:
+        tx.put("outer", "1")
+        with contextlib.suppress(NoLeader), tx:
+            tx.put("inner", "1")
+        tx.put("later", "1")
+        with pytest.raises(OctopiiError, match="cannot be committed after NoLeader"):
+            tx.commit()
+    assert not store.stored
+
+
 def test_a_block_without_earlier_changes_may_repeat_an_inner_block():
     """It has lost nothing of its own."""
     tx, store = blocking_transaction("no leader")

@@ -90,6 +90,7 @@ class _Block(msgspec.Struct, eq=False):
 
     drafts: "Drafts"
     at_risk: list[Draft] = []
+    is_open: bool = True
 
 
 _BLOCKS: Final = ContextVar[tuple[_Block, ...]]("octopii_blocks", default=())
@@ -140,7 +141,8 @@ class Drafts:
             share = self._shares.get(_WRITER.get())
             if share and share.draft is draft and (outer := self._innermost_block()):
                 outer.at_risk.append(draft)
-        _BLOCKS.set((_Block(self), *_BLOCKS.get()))
+        # A task inherits the blocks in which it was created, and may outlive them.
+        _BLOCKS.set((_Block(self), *(block for block in _BLOCKS.get() if block.is_open)))
 
     def abandon_block(self, error: BaseException | None) -> None:
         """Drop the draft, because a block has raised. A program that calls `__exit__` itself may pass no error."""
@@ -150,11 +152,7 @@ class Drafts:
     @contextmanager
     def ending_block(self) -> Iterator[None]:
         """Surround the commit at the end of a block. Raises `OctopiiError` if an inner block has lost its changes."""
-        for draft in self._leave_block():
-            if (loss := draft.error) is not None:
-                self._drop(loss)
-                raise self._refuse(loss)
-
+        self._check_inner_blocks(self._leave_block())
         ending = {self}
         token = _ENDING.set(ending)
         try:
@@ -166,14 +164,23 @@ class Drafts:
                 self._draft = Draft()
                 self._shares.pop(_WRITER.get(), None)
 
+    def _check_inner_blocks(self, at_risk: list[Draft]) -> None:
+        for draft in at_risk:
+            if (loss := draft.error) is not None:
+                self._drop(loss)
+                raise self._refuse(loss)
+
     def _innermost_block(self) -> _Block | None:
-        return next((block for block in _BLOCKS.get() if block.drafts is self), None)
+        return next((block for block in _BLOCKS.get() if block.drafts is self and block.is_open), None)
 
     def _leave_block(self) -> list[Draft]:
         """Forget the innermost block, and return its drafts at risk. Another task may have entered the block."""
         block = self._innermost_block()
-        _BLOCKS.set(tuple(each for each in _BLOCKS.get() if each is not block))
-        return block.at_risk if block else []
+        if block is None:
+            return []
+        block.is_open = False
+        _BLOCKS.set(tuple(each for each in _BLOCKS.get() if each.is_open))
+        return block.at_risk
 
     def _drop(self, error: BaseException) -> None:
         with self._lock:
@@ -190,6 +197,8 @@ class Drafts:
         ending = _ENDING.get(set())
         ends_block = self in ending
         ending.discard(self)  # a patched `commit()` may repeat the real one
+        if not ends_block and (block := self._innermost_block()):
+            self._check_inner_blocks([each for each in block.at_risk if each is not self._draft])
         with self._lock:
             writer = _WRITER.get()
             draft = self._draft

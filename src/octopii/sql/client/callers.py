@@ -8,10 +8,15 @@ several callers, and then it means nothing who calls. `tells_apart` says which o
 import asyncio
 import threading
 from collections.abc import Callable, Iterable
+from contextvars import ContextVar
 from enum import Flag, auto
-from weakref import WeakKeyDictionary
+from typing import Final
+from weakref import WeakKeyDictionary, ref
 
 from octopii.sql.client.open_transaction import OpenTransaction
+
+_LAST_TASK: Final = ContextVar["ref[asyncio.Task[object]] | None"]("octopii_sql_task", default=None)
+"""The task that has run a statement in this context. The task of `shield(db.rollback())` inherits it."""
 
 
 class Fate(Flag):
@@ -43,7 +48,16 @@ class Callers:
 
     @property
     def current(self) -> object:
-        """The thread or task that makes this call."""
+        """The thread or task that makes this call. A task that has run no statement acts for its parent."""
+        caller = self._direct_caller
+        if caller in self._fates or not isinstance(caller, asyncio.Task):
+            return caller
+        reference = _LAST_TASK.get()
+        parent = None if reference is None else reference()
+        return parent if parent is not None and parent in self._fates and not parent.done() else caller
+
+    @property
+    def _direct_caller(self) -> object:
         return self if self.is_pooled and not self.is_concurrent else self._find_current()
 
     @property
@@ -68,7 +82,10 @@ class Callers:
 
     def on_statement(self) -> None:
         """The current caller runs a statement."""
-        if Fate.REPORTED in self._fates.setdefault(self.current, Fate.NONE):
+        caller = self._direct_caller
+        if isinstance(caller, asyncio.Task):
+            _LAST_TASK.set(ref(caller))
+        if Fate.REPORTED in self._fates.setdefault(caller, Fate.NONE):
             self.settle()
 
     def settle(self) -> None:

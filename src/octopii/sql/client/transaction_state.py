@@ -1,7 +1,8 @@
 """Which transaction a connection has, and what a commit may report after an error has ended one.
 
 The rule: once writes are dropped, the next commit raises and rolls back, unless a rollback came first. A commit that
-has raised keeps raising until the next statement. No statement is refused, so a program needs no rollback to go on.
+has raised keeps raising until the next statement. A program needs no rollback to go on, and only `refuse_once` ever
+refuses a statement.
 
     phase       a statement leads to    a commit
     INTACT      INTACT                  is sent
@@ -11,7 +12,7 @@ has raised keeps raising until the next statement. No statement is refused, so a
     RESTARTED   RESTARTED               is sent, and warns unless the transaction looks like a retry
 
 A statement whose error drops earlier writes leads to LOST. A commit that raises leads to UNSENT or FAILED. A commit
-that returns and a rollback lead to INTACT. The one exception to the rule is `refuse_once`.
+that returns and a rollback lead to INTACT.
 
 The phase belongs to the connection. If threads or tasks share it, one of them can end a phase while another still takes
 its writes for safe. So each caller also has a `Fate`, which only its own commit or rollback ends.
@@ -133,9 +134,13 @@ class TransactionState:
             self._is_unknown = True
 
     def on_lost(self, error: BaseException, *, counts_reads: bool = False) -> None:
-        """The error of a statement has ended the transaction, although a file would have kept it."""
+        """The error of a statement has ended the transaction, although a file would have kept it.
+
+        That is a loss if the transaction has written. With `counts_reads`, it is one whenever BEGIN has begun it.
+        """
         transaction = self.transaction
-        if transaction is not None and (transaction.writes or counts_reads):
+        has_begin = transaction is not None and not (transaction.is_statement or transaction.is_savepoint)
+        if transaction is not None and (transaction.writes or (counts_reads and has_begin)):
             self._is_unknown = self._is_unknown and self.phase is Phase.LOST
             self._is_permanent = not _is_retryable(error)
             self._on_error(error, Phase.LOST)
@@ -156,14 +161,8 @@ class TransactionState:
     def roll_back(self) -> None:
         """End the transaction as a file would, with the knowledge of the current caller."""
         callers = self.callers
-        if callers.tells_apart(self.transaction) or Fate.DROPPED in callers.fate:
-            self._drop(Fate.DROPPED)
-        elif callers.is_known or not callers.is_task:
-            self._drop(Fate.SUSPECTED)
-        else:  # probably the task of `asyncio.shield`, so a writer that goes on with a statement has asked for this
-            self._drop(Fate.SUSPECTED | Fate.REPORTED)
-        if not (callers.is_known or callers.is_concurrent):
-            callers.assume_retry()  # this caller has run no statement, so it acts for one that has
+        is_certain = callers.tells_apart(self.transaction) or Fate.DROPPED in callers.fate
+        self._drop(Fate.DROPPED if is_certain else Fate.SUSPECTED)
         self._writes_to_repeat = 0  # any transaction may follow a rollback
         self.acknowledge()
 
@@ -192,12 +191,10 @@ class TransactionState:
 
     @property
     def has_reported_loss(self) -> bool:
-        """Whether the last commit has raised, and the current caller has run no statement since."""
-        if self.has_unreported_loss:
+        """Whether the last commit of the current caller has raised, and it has run no statement since."""
+        if Fate.REPORTED not in self.callers.fate or self.phase is Phase.LOST:
             return False
-        if self.phase in _REFUSING:
-            return True
-        return Fate.DROPPED in self.callers.fate and self.callers.tells_apart(self.transaction)
+        return self.phase in _REFUSING or self.callers.tells_apart(self.transaction)
 
     def on_commit_admitted(self, earlier_activity: int) -> None:
         """A commit has got the connection. `earlier_activity` is the `activity` from before it waited for that."""
@@ -267,7 +264,7 @@ class TransactionState:
         is_whole = not (transaction.uploaded_bytes or transaction.failure)
         is_unsent = _is_retryable(error) and not isinstance(error, SerializationFailure)
         # If the next commit may be that of another writer, it must not store what this caller takes for lost.
-        if is_whole and is_unsent and not (others or callers.may_hide_tasks):
+        if is_whole and is_unsent and not (others or self._has_missed_writers):
             self._enter(Phase.UNSENT)
             self._unsent = transaction, callers.current
         return error

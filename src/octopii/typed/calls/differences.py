@@ -29,6 +29,9 @@ MAX_SHORT_ITEMS: Final = 16
 FIRST_CALLS: Final = 5
 """So many calls of a method are checked on each instance if their values are small, whatever other tests have spent."""
 
+MAX_SMALL_LENGTH: Final = 4096
+"""A value with a longer string, or with more bytes, is not small."""
+
 MAX_SMALL_OBJECTS: Final = 64
 """A small value consists of at most so many objects. Its check takes a fraction of pytest's time for one test."""
 
@@ -72,6 +75,8 @@ def _is_small(value: object) -> bool:
     """Whether a value has at most `MAX_SMALL_OBJECTS`. The time for the answer does not grow with the value."""
     found = [value]
     for each in found:
+        if isinstance(each, str | bytes | bytearray) and len(each) > MAX_SMALL_LENGTH:
+            return False
         if isinstance(each, dict):
             found += islice(each.items(), MAX_SMALL_OBJECTS)
         elif isinstance(each, list | tuple | set | frozenset | deque):
