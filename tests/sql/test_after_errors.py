@@ -560,18 +560,31 @@ def test_aiosqlite_warns_if_an_empty_commit_follows_the_rollback_of_a_loss(conne
         asyncio.run(main())
 
 
-def test_a_commit_in_a_child_task_can_be_repeated(cluster, connect, faults):
-    """Before Python 3.12, `wait_for(db.commit())` runs in such a task."""
+def test_a_child_task_does_not_repeat_the_commit_of_its_parent(cluster, connect, faults):
+    """It may be a periodic flush, while the parent is about to repeat its row."""
 
     async def main():
         async with sql.connect_async(cluster.addresses[1]) as db:
             await db.execute(INSERT, (1,))
             faults.fail_next(Fault.REFUSED)
+            assert await call_async(db, "commit")
             assert await asyncio.create_task(call_async(db, "commit"))
-            assert await asyncio.create_task(call_async(db, "commit")) is None
 
     asyncio.run(main())
-    assert numbers(connect) == [1]
+    assert numbers(connect) == []
+
+
+def test_a_block_ends_quietly_after_it_has_caught_the_failed_commit_of_its_children(cluster, connect, faults):
+    """Its own task has written nothing, but it has seen the error."""
+
+    async def main():
+        async with sql.connect_async(cluster.addresses[1]) as db:
+            await asyncio.create_task(db.execute(INSERT, (1,)))
+            faults.fail_next(Fault.REFUSED)
+            assert await call_async(db, "commit")
+
+    asyncio.run(main())
+    assert numbers(connect) == []
 
 
 def test_a_block_raises_if_only_another_task_has_seen_its_commit_fail(cluster, connect, faults):

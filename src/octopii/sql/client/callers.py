@@ -16,7 +16,7 @@ from weakref import WeakKeyDictionary, ref
 from octopii.sql.client.open_transaction import OpenTransaction
 
 _LAST_TASK: Final = ContextVar["ref[asyncio.Task[object]] | None"]("octopii_sql_task", default=None)
-"""The task that has run a statement in this context. The task of `shield(db.rollback())` inherits it."""
+"""The task that has run a statement in this context. The tasks that it starts inherit it."""
 
 
 class Fate(Flag):
@@ -48,16 +48,7 @@ class Callers:
 
     @property
     def current(self) -> object:
-        """The thread or task that makes this call. A task that has run no statement acts for its parent."""
-        caller = self._direct_caller
-        if caller in self._fates or not isinstance(caller, asyncio.Task):
-            return caller
-        reference = _LAST_TASK.get()
-        parent = None if reference is None else reference()
-        return parent if parent is not None and parent in self._fates and not parent.done() else caller
-
-    @property
-    def _direct_caller(self) -> object:
+        """The thread or task that makes this call."""
         return self if self.is_pooled and not self.is_concurrent else self._find_current()
 
     @property
@@ -82,7 +73,7 @@ class Callers:
 
     def on_statement(self) -> None:
         """The current caller runs a statement."""
-        caller = self._direct_caller
+        caller = self.current
         if isinstance(caller, asyncio.Task):
             _LAST_TASK.set(ref(caller))
         if Fate.REPORTED in self._fates.setdefault(caller, Fate.NONE):
@@ -92,6 +83,13 @@ class Callers:
         """The current caller knows what has become of its writes."""
         if self.is_known:
             self._fates[self.current] = Fate.NONE
+
+    def settle_parent(self) -> None:
+        """If a task does nothing but roll back, as that of `shield(db.rollback())`, its parent has asked for that."""
+        reference = _LAST_TASK.get()
+        parent = None if reference is None else reference()
+        if parent in self._fates and self.is_task and not (self.is_known or self.is_concurrent):
+            self._fates[parent] = Fate.NONE
 
     def mark(self, callers: Iterable[object], fate: Fate) -> None:
         """Add to the fate of these callers."""

@@ -21,6 +21,7 @@ its writes for safe. So each caller also has a `Fate`, which only its own commit
 import sqlite3
 from enum import Enum, auto
 from typing import Final
+from weakref import ref
 
 from octopii.compat.deprecation import warn_program
 from octopii.errors import NotApplied, OctopiiError
@@ -76,7 +77,8 @@ class TransactionState:
         self.phase: Phase = Phase.INTACT
         self.activity: int = 0
         """The number of writes and commits so far."""
-        self._unsent: tuple[OpenTransaction, object] | None = None  # in UNSENT, with the caller of its commit
+        self._unsent: OpenTransaction | None = None  # in UNSENT
+        self._told: ref[object] | None = None  # the caller whose commit has raised last
         self._cause = ""  # only the text: a traceback would keep the connection alive, and with it the turn
         self._is_unknown = False  # whether the last transaction that failed may be committed, at least in part
         self._is_permanent = False  # in LOST, whether a retry would meet the same error again
@@ -163,6 +165,7 @@ class TransactionState:
         callers = self.callers
         is_certain = callers.tells_apart(self.transaction) or Fate.DROPPED in callers.fate
         self._drop(Fate.DROPPED if is_certain else Fate.SUSPECTED)
+        callers.settle_parent()
         self._writes_to_repeat = 0  # any transaction may follow a rollback
         self.acknowledge()
 
@@ -192,9 +195,17 @@ class TransactionState:
     @property
     def has_reported_loss(self) -> bool:
         """Whether the last commit of the current caller has raised, and it has run no statement since."""
-        if Fate.REPORTED not in self.callers.fate or self.phase is Phase.LOST:
-            return False
-        return self.phase in _REFUSING or self.callers.tells_apart(self.transaction)
+        callers, transaction = self.callers, self.transaction
+        is_reported = Fate.REPORTED in callers.fate
+        if self.phase in (Phase.UNSENT, Phase.FAILED):
+            return is_reported or self._is_told
+        if self.phase is Phase.LOST or (transaction is not None and callers.may_miss_writers(transaction)):
+            return False  # the new writes may be those of its children
+        return is_reported and callers.tells_apart(transaction)
+
+    @property
+    def _is_told(self) -> bool:
+        return self._told is not None and self._told() is self.callers.current
 
     def on_commit_admitted(self, earlier_activity: int) -> None:
         """A commit has got the connection. `earlier_activity` is the `activity` from before it waited for that."""
@@ -203,8 +214,8 @@ class TransactionState:
     def start_commit(self) -> bool:
         """Return whether the commit goes ahead, or has nothing to do. Raises if it would cover up dropped writes."""
         callers = self.callers
-        if self._unsent is not None and self._unsent[1] is callers.current:
-            self.transaction = self._unsent[0]
+        if self._unsent is not None and self._is_told:
+            self.transaction = self._unsent
             self.acknowledge()
         elif self.phase in _REFUSING and self._is_bystander():
             callers.settle()
@@ -266,7 +277,7 @@ class TransactionState:
         # If the next commit may be that of another writer, it must not store what this caller takes for lost.
         if is_whole and is_unsent and not (others or self._has_missed_writers):
             self._enter(Phase.UNSENT)
-            self._unsent = transaction, callers.current
+            self._unsent = transaction
         return error
 
     def _refuse_for_connection(self) -> sqlite3.Error:
@@ -303,6 +314,7 @@ class TransactionState:
         self._enter(phase)
 
     def _on_reported(self) -> None:
+        self._told = ref(self.callers.current)
         # A caller that only commits the writes of others runs no statement that could end this mark.
         if self.callers.fate:
             self.callers.mark([self.callers.current], Fate.DROPPED | Fate.REPORTED)
