@@ -112,6 +112,12 @@ def test_manage_py_test_starts_nodes_of_its_own(project, tmp_path):
     assert list(temporary.iterdir()) == []
 
 
+def test_blocks_report_a_lost_transaction(project):
+    """They raise or warn, and the connection works afterwards."""
+    project.use(free_addresses(1)[0])
+    assert "Ran 4 tests" in project.run("python manage.py test error_cases")
+
+
 def test_manage_py_test_with_parts(project):
     """One database has no class for tests and is a part of an inner composite. Two share the setting `TEST`."""
     project.use(free_addresses(1)[0], PART_SETTINGS, part="shop:main")
