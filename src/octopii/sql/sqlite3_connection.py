@@ -58,7 +58,7 @@ class Sqlite3Connection(Connection):
 
     def __init__(self, calls: Calls, *, autocommit: int | None, timeout: Duration | None, **options: Any) -> None:
         super().__init__(calls, transactions="locking", autocommit=None, timeout=call_timeout(timeout), **options)
-        self._runner.state.callers.expect_file = True
+        self._runner.state.callers.is_stand_in = True
         self._isolation_level = None if self._runner.autocommit else self._runner.isolation_level
         self.autocommit = LEGACY_TRANSACTION_CONTROL if autocommit is None else autocommit
 

@@ -41,7 +41,7 @@ class Callers:
         """Whether a commit has ever waited for a write or another commit, which no single transaction would do."""
         self.is_pooled: bool = False
         """Whether a pool lends the connection to one user at a time. A thread may come back as another user."""
-        self.expect_file: bool = False
+        self.is_stand_in: bool = False
         """Whether the program takes the connection for one of `sqlite3`."""
         self._find_current = find_current
         self._fates = WeakKeyDictionary[object, Fate]()
@@ -69,7 +69,7 @@ class Callers:
     @property
     def may_hide_tasks(self) -> bool:
         """Whether the current caller may be the one thread on which aiosqlite runs the calls of all tasks."""
-        return self.expect_file and not self.is_pooled and self.current is not threading.main_thread()
+        return self.is_stand_in and not self.is_pooled and self.current is not threading.main_thread()
 
     def on_statement(self) -> None:
         """The current caller runs a statement."""

@@ -125,9 +125,11 @@ class TransactionState:
         """A statement or a job has become a part of this transaction."""
         if transaction.is_statement:
             return  # its own error tells the caller all that there is to know
+        caller = self.callers.current
+        if caller not in transaction.writers:
+            transaction.writers.add(caller)
+            transaction.writer_count += 1
         transaction.writes += 1
-        transaction.writer_count += self.callers.current not in transaction.writers
-        transaction.writers.add(self.callers.current)
         self.activity += 1
 
     def on_write_alone(self) -> None:
@@ -233,7 +235,7 @@ class TransactionState:
         callers = self.callers
         is_for_another = callers.is_concurrent and not callers.is_known
         # A file keeps the transaction of a failed commit, so a program for a file would not repeat its statements.
-        is_retry = self._looks_like_retry() and not (callers.expect_file or is_for_another)
+        is_retry = self._looks_like_retry() and not (callers.is_stand_in or is_for_another)
         is_doubtful = self.phase is Phase.RESTARTED and not is_retry
         has_writes = self.transaction is not None and self.transaction.writes > 0
         may_be_of_missed_writer = self._has_missed_writers and (callers.is_concurrent or not has_writes)
