@@ -435,6 +435,23 @@ def test_a_commit_in_a_block_raises_if_an_inner_block_has_lost_its_changes():
     assert not store.stored
 
 
+@pytest.mark.timeout(20)
+def test_a_commit_of_a_signal_handler_does_not_wait_for_the_commit_that_it_interrupts(monkeypatch):
+    """Both run on one thread. The changes are stored once."""
+    tx, store = blocking_transaction()
+    send = tx._send
+
+    def interrupt_and_send(*arguments):
+        monkeypatch.setattr(tx, "_send", send)
+        tx.commit()
+        return send(*arguments)
+
+    tx.put("a", "1")
+    monkeypatch.setattr(tx, "_send", interrupt_and_send)
+    tx.commit()
+    assert store.stored == {"a": 1}
+
+
 def test_a_block_without_earlier_changes_may_repeat_an_inner_block():
     """It has lost nothing of its own."""
     tx, store = blocking_transaction("no leader")
