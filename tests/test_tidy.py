@@ -63,6 +63,10 @@ PLANTED = [
     ("imports", "tests/node/test_a.py", "def f():\n    from tests import test_b\n"),
     ("imports", "tests/node/cluster.py", "from tests.node.test_a import x\n"),
     ("imports", "bench/receipts.py", "from tests.node.test_a import x\n"),
+    # imports that `make test` lacks in a new clone
+    ("imports", "tests/sql/test_a.py", "import pandas\n"),
+    ("imports", "tests/sql/test_a.py", "from psycopg.rows import dict_row\n"),
+    ("imports", "tests/sql/support.py", "import os, sqlite_utils\n"),
 ]
 
 
@@ -84,6 +88,8 @@ ALLOWED = [
     (PACKAGE, "LIMIT = 1\n_private = 2\n__all__ = ['LIMIT']\n"),
     ("tests/node/test_a.py", "from tests.mutants.replica import tests_of\nfrom . import cluster\n"),
     ("tests/node/test_a.py", "from aiohttp import test_utils\n"),
+    ("tests/sql/test_a.py", "def _load():\n    import pandas\n"),
+    ("tests/integration/test_a.py", "import pandas\n"),
 ]
 
 
