@@ -67,6 +67,7 @@ PLANTED = [
     ("imports", "tests/sql/test_a.py", "import pandas\n"),
     ("imports", "tests/sql/test_a.py", "from psycopg.rows import dict_row\n"),
     ("imports", "tests/sql/support.py", "import os, sqlite_utils\n"),
+    ("imports", "tests/integration/support.py", "import pandas\n"),
 ]
 
 

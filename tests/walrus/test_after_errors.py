@@ -7,6 +7,7 @@ import gc
 import logging
 import shutil
 import sys
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from unittest.mock import Mock
@@ -68,12 +69,13 @@ class Disk(MemoryFileSystem):
         """Open the log."""
         return Walrus("/orders", vfs=self, block_bytes=1024, segment_blocks=8, **settings)
 
-    def fail_next_sync(self, error=None):
-        """Let one sync raise the error, by default EIO."""
+    def fail_next_sync(self, error=None, after=None):
+        """Let one sync raise the error, by default EIO. If `after` is an event, the sync waits for it first."""
 
         def hook(operation):
             if operation.kind == "datasync":
                 self.faults.before = None
+                assert after is None or after.wait(60)
                 raise error or OSError(errno.EIO, "Input/output error")
 
         self.faults.before = hook
@@ -165,6 +167,8 @@ def test_a_sync_that_nobody_awaits_leaves_no_traceback_after_a_close(disk, caplo
             log._walrus.close()
             await asyncio.wait(asyncio.all_tasks() - {asyncio.current_task()})
 
+    gc.collect()  # tasks that earlier tests have left would log the same words
+    caplog.clear()
     asyncio.run(main())
     gc.collect()
     assert "never retrieved" not in caplog.text
@@ -341,8 +345,11 @@ def test_a_repeated_close_raises_the_failure_of_a_cancelled_close(disk):
     async def main():
         await log.__aenter__()
         await log.append("t", b"3")
-        disk.fail_next_sync()
+        # On Python 3.15, `close()` would not wait at all if its thread ended first.
+        is_cancelled = threading.Event()
+        disk.fail_next_sync(after=is_cancelled)
         await cancel_once_started(log.close())
+        is_cancelled.set()
         await until(lambda: not disk.locked)
 
     asyncio.run(main())
