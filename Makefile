@@ -5,11 +5,11 @@
 #   make test          the test suite without its slow tests, under 4 minutes on two slow cores
 #   make test-quick    the parts below the node, about a minute
 #   make test-all      the test suite on every Python from 3.11 to 3.15 that is there
-#   make test-newest   the test suite with the newest version of every dependency
+#   make test-newest   the test suite with the newest Python, and the newest version of every dependency
 #   make test-django   the Django package with Django 6, on a Python that is new enough
 #   make check         format, lint, types, tidiness
-#   make release-check all that .ci/run leaves out, in shards; SHARDS="docs upgrades" chooses some
-#   make shards        the shards, and which of them have passed
+#   make release-check the shards that a release needs, about two hours; SHARDS="docs heavy-sql-*" chooses others
+#   make shards        all shards, how long they take, and which of them have passed
 #   make integration   the slow tests, whole deployments, Prometheus, a browser; as root, it changes the host
 #   make heavy         the long and large versions of all other tests, several hours
 #   make applications  Wagtail and five other applications, on a cluster and on an SQLite file
@@ -126,6 +126,16 @@ $(VENV)/.ready: pyproject.toml constraints.txt $(BIN)/pip
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --only-binary :all: -c constraints.txt \
 		--no-build-isolation $(PIP_OPTIONS) -e '.[dev,django,http,sql]'
 	$(BIN)/python -m compileall -q -j 0 src
+	@touch $@ $(VENV)/.ready-demo
+
+# Only Octopii and the status page of `--keep-running`. The other targets add their packages to the same environment.
+$(VENV)/.ready-demo: pyproject.toml constraints.txt
+	@echo "Installing Octopii and its dependencies into $(VENV) ..."
+	@$(MAKE) --silent --no-print-directory $(BIN)/pip
+	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --only-binary :all: -c constraints.txt \
+		--no-compile setuptools
+	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --only-binary :all: -c constraints.txt \
+		--no-build-isolation --no-compile -e '.[http]'
 	@touch $@
 
 # A browser driver, a fuzzer, the oldest and the newest SQLAlchemy 2.0, and an older SQLite, for `make integration`.
@@ -157,7 +167,7 @@ $(VENV)/.ready-release: $(VENV)/.ready
 		build setuptools twine
 	@touch $@
 
-demo: $(VENV)/.ready
+demo: $(VENV)/.ready-demo
 	@$(BIN)/octopii demo $(ARGS)
 
 # The tests of `make test`. The slow ones run too for a path in ARGS, and with other Pythons or the newest packages.
@@ -238,13 +248,14 @@ test-floors: $(FLOORS)/.ready
 	$(FLOORS)/bin/python -m pytest -n 3 --dist worksteal $(seed_option) $(checks_options) \
 		-m '$(FLOORS_MARKS)' -W "ignore:'click.:DeprecationWarning" $(DEPENDENT) $(ARGS)
 
-# An environment with the newest version of every package, as users get them. Each run resolves them again.
+# An environment with the newest Python that is there, and the newest version of every package, as users get them.
+# Each run resolves them again. VERSIONS=3.11 chooses another Python.
 NEWEST := $(VENV)/newest
 # The slower tests of these files use the dependencies in ways that `make test` does not. ARGS leaves them out.
 SLOW_DEPENDENT := tests/test_docs.py tests/test_examples.py tests/node/test_tls.py
 
 test-newest:
-	"$(PYTHON)" -m venv --clear $(NEWEST)
+	"$(lastword $(PYTHON) $(FOUND_PYTHONS))" -m venv --clear $(NEWEST)
 	$(NEWEST)/bin/python -m pip install --quiet --disable-pip-version-check --only-binary :all: -e '.[dev,django,http,sql]'
 	$(NEWEST)/bin/python -m pip list --disable-pip-version-check --format freeze
 	$(NEWEST)/bin/python $(run_suite) -m '$(WITH_SLOW)' $(ARGS)

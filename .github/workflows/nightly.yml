@@ -1,5 +1,5 @@
-# All that the gate leaves out: each shard of `make release-check`, on a host of its own.
-name: Release check
+# All that the gate leaves out: each shard of the release check and each nightly one, on a host of its own.
+name: Nightly run
 
 on:
   schedule:
@@ -21,7 +21,7 @@ jobs:
           persist-credentials: false
       - id: list
         shell: bash
-        run: make shards | jq -Rnr '"shards=\([inputs | split(" ")[0]])"' >> "$GITHUB_OUTPUT"
+        run: make shards | grep -v '^==' | jq -Rnr '"shards=\([inputs | split(" ")[0]])"' >> "$GITHUB_OUTPUT"
 
   shard:
     needs: list

@@ -2,17 +2,14 @@
 
 import argparse
 import fnmatch
-import hashlib
 import os
 import signal
 import sys
+import time
 
+from tests.checks import records
 from tests.checks.shards import NEED_ROOT, SHARDS
 from tests.checks.steps import StepRunner, format_duration
-from tests.tidy import ROOT, project_files
-
-RECORDS = ROOT / "build" / "release-check"
-"""Has a file for each shard that has passed: the hash of its inputs, and then the results of its steps."""
 
 
 def run_gate(commands: list[str]) -> bool:
@@ -27,18 +24,21 @@ def run_gate(commands: list[str]) -> bool:
 
 def run_shards(patterns: list[str]) -> bool:
     """Run the shards that have not passed with the present files, and return whether all have passed now."""
-    names = _select(patterns)
+    names = _select(patterns) or _release_shards()
     print(f"== {len(names)} of {len(SHARDS)} shards: {' '.join(names)}")
+    print(f"== those that have not passed take about {_minutes_left(names)} minutes on two slow cores")
+    began = time.monotonic()
     summary = []
     left = list(names)
     try:
         for name in names:
             has_passed, report = _run_shard(name)
-            summary.append(f"{name}:\n{report}")
+            print(f"\n== {report}", flush=True)
+            summary.append(report)
             if has_passed:
                 left.remove(name)
     finally:  # also after Ctrl-C
-        print("\n== summary", *summary, sep="\n")
+        print(f"\n== summary after {format_duration(time.monotonic() - began)}", *summary, sep="\n")
         if left:
             print(f'these shards have not passed: make release-check SHARDS="{" ".join(left)}"')
     return not left
@@ -47,36 +47,43 @@ def run_shards(patterns: list[str]) -> bool:
 def _run_shard(name: str) -> tuple[bool, str]:
     """Return whether the shard has passed, now or earlier, and its part of the summary."""
     shard = SHARDS[name]
-    record = RECORDS / name
-    inputs = _hash_inputs()
-    if _passed_with(name) == inputs:
-        return True, f"passed earlier with the same files; to run it again, delete {record}"
+    inputs = records.hash_inputs(shard, records.hash_files())
+    if records.passed_with(name) == inputs:
+        return True, f"{name}: passed earlier with the same files; to run it again, delete {records.RECORDS / name}"
     if name in NEED_ROOT and os.geteuid() != 0:
-        return False, "FAILED: it needs root; run it as root in a container or a virtual machine"
+        return False, f"{name}: FAILED: it needs root; run it as root in a container or a virtual machine"
 
-    record.unlink(missing_ok=True)
+    records.forget(name)
     runner = StepRunner(may_skip=shard.may_skip, may_repeat=shard.may_repeat)
     results = [runner.run(command) for command in shard.commands]
-    report = "\n".join(map(str, results))
     has_passed = all(result.has_passed for result in results)
+    duration = format_duration(sum(result.seconds for result in results))
+    heading = f"{name}: {'passed' if has_passed else 'FAILED'} in {duration}, expected {shard.minutes}:00"
+    report = "\n".join([heading, *map(str, results)])
     if has_passed:
-        RECORDS.mkdir(parents=True, exist_ok=True)
-        record.write_text(f"{inputs}\n{report}\n")
+        records.remember(name, inputs, report)
     return has_passed, report
 
 
 def list_shards(patterns: list[str]) -> bool:
-    """Print the name of each shard, and whether it has passed."""
-    states = {None: "not passed yet", _hash_inputs(): "passed"}
-    for name in _select(patterns):
-        print(f"{name:18}{states.get(_passed_with(name), 'passed before the last change')}")
+    """Print each shard with its expected duration, and whether it has passed."""
+    hashes = records.hash_files()
+    for name in _select(patterns) or SHARDS:
+        shard = SHARDS[name]
+        states = {None: "not passed yet", records.hash_inputs(shard, hashes): "passed"}
+        state = states.get(records.passed_with(name), "passed before the last change")
+        print(f"{name:18}{'nightly' if shard.is_nightly else 'release'}{shard.minutes:4} min  {state}")
+    release = _release_shards()
+    total = sum(SHARDS[name].minutes for name in release)
+    left = _minutes_left(release)
+    print(f"== the release check takes about {total} minutes on two slow cores, of which {left} are left")
     return True
 
 
 def _select(patterns: list[str]) -> list[str]:
-    """Return the shards that match any of these patterns, or all shards if there is no pattern."""
+    """Return the shards that match any of these patterns."""
     names = []
-    for pattern in " ".join(patterns).replace(",", " ").split() or ["*"]:
+    for pattern in " ".join(patterns).replace(",", " ").split():
         found = fnmatch.filter(SHARDS, pattern)
         if not found:
             sys.exit(f"there is no shard {pattern!r}; the shards are: {' '.join(SHARDS)}")
@@ -84,16 +91,14 @@ def _select(patterns: list[str]) -> list[str]:
     return list(dict.fromkeys(names))
 
 
-def _passed_with(name: str) -> str | None:
-    """Return the hash of the inputs with which a shard has passed."""
-    record = RECORDS / name
-    return record.read_text().partition("\n")[0] if record.exists() else None
+def _release_shards() -> list[str]:
+    return [name for name, shard in SHARDS.items() if not shard.is_nightly]
 
 
-def _hash_inputs() -> str:
-    digests = [(path, hashlib.sha256((ROOT / path).read_bytes()).hexdigest()) for path in project_files()]
-    choices = [os.environ.get(name) for name in ("PYTHON", "SEED")]
-    return hashlib.sha256(repr([digests, choices]).encode()).hexdigest()
+def _minutes_left(names: list[str]) -> int:
+    hashes = records.hash_files()
+    due = [name for name in names if records.passed_with(name) != records.hash_inputs(SHARDS[name], hashes)]
+    return sum(SHARDS[name].minutes for name in due)
 
 
 def main() -> None:

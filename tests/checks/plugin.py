@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from octopii import CallTimeout
-from tests.checks.shards import GATE, TABLES, find_part, is_only_slow, slice_names
+from tests.checks.shards import GATE, TABLES, find_part, is_only_slow, may_have_tests, slice_names
 from tests.checks.steps import OUTCOMES_FILE, REPEAT_FILE, Outcomes
 from tests.waiting import SlowStart
 
@@ -31,6 +31,16 @@ def pytest_configure(config):
     """Record the outcomes in the process that gets the reports of all workers."""
     if config.option.reports and not hasattr(config, "workerinput"):
         config.pluginmanager.register(Recorder(config.option.reports / OUTCOMES_FILE))
+
+
+def pytest_ignore_collect(collection_path, config):
+    """Load only the folders and files that can have tests of the part."""
+    part = config.option.part
+    if part and collection_path.is_relative_to(config.rootpath):
+        path = str(collection_path.relative_to(config.rootpath))
+        if not may_have_tests(TABLE_OF_PART[part], part, path):
+            return True
+    return None  # False would overrule the other reasons to ignore a path
 
 
 def pytest_collection_modifyitems(config, items):

@@ -1,10 +1,12 @@
 """The gate and the release check, with a small Makefile in place of the project's."""
 
+import re
 from unittest.mock import Mock
 
 import pytest
 
 from tests.checks import __main__ as checks
+from tests.checks import records
 from tests.checks.shards import Shard
 from tests.checks.steps import StepResult, StepRunner
 
@@ -13,12 +15,22 @@ from tests.checks.steps import StepResult, StepRunner
 def runs(tmp_path, monkeypatch):
     """Return a function for the targets that have run. The target `two` fails until the file `repaired` exists."""
     monkeypatch.chdir(tmp_path)
-    (tmp_path / "Makefile").write_text("one three: ; echo $@ $(ARGS) >> runs\ntwo: ; echo $@ >> runs; ls repaired\n")
-    (tmp_path / "source.py").touch()
-    monkeypatch.setattr(checks, "ROOT", tmp_path)
-    monkeypatch.setattr(checks, "RECORDS", tmp_path / "records")
-    monkeypatch.setattr(checks, "project_files", lambda: ["source.py"])
-    monkeypatch.setattr(checks, "SHARDS", {name: Shard((f"make {name}",)) for name in ("one", "two", "three")})
+    (tmp_path / "Makefile").write_text(
+        "one three night: ; echo $@ $(ARGS) >> runs\ntwo: ; echo $@ >> runs; ls repaired\n"
+    )
+    files = ["source.py", "CHANGELOG.md", "manual.md"]
+    for file in files:
+        (tmp_path / file).touch()
+    monkeypatch.setattr(records, "ROOT", tmp_path)
+    monkeypatch.setattr(records, "RECORDS", tmp_path / "records")
+    monkeypatch.setattr(records, "project_files", lambda: files)
+    shards = {
+        "one": Shard(("make one",), minutes=1),
+        "two": Shard(("make two",), minutes=2),
+        "three": Shard(("make three",), minutes=3, pages=("man*",)),
+        "night": Shard(("make night",), minutes=40, is_nightly=True),
+    }
+    monkeypatch.setattr(checks, "SHARDS", shards)
     return lambda: (tmp_path / "runs").read_text().split()
 
 
@@ -43,9 +55,44 @@ def test_shard_runs_again_after_a_file_has_changed(runs, tmp_path, capsys):
     assert checks.run_shards(["one"])
     (tmp_path / "source.py").write_text("changed")
     checks.list_shards(["one"])
-    assert capsys.readouterr().out.endswith("passed before the last change\n")
+    assert capsys.readouterr().out.splitlines()[-2].endswith("passed before the last change")
     assert checks.run_shards(["one"])
     assert runs() == ["one", "one"]
+
+
+@pytest.mark.parametrize(("page", "repeated"), [("CHANGELOG.md", []), ("manual.md", ["three"])])
+def test_shard_runs_again_only_for_markdown_that_it_reads(runs, tmp_path, page, repeated):
+    """One of the two shards reads the manual, and neither reads the changelog."""
+    assert checks.run_shards(["one three"])
+    (tmp_path / page).write_text("changed")
+    assert checks.run_shards(["one three"])
+    assert runs() == ["one", "three", *repeated]
+
+
+def test_nightly_shard_runs_only_if_it_is_chosen(runs):
+    """The release check leaves it out."""
+    checks.run_shards([""])
+    assert "night" not in runs()
+    assert checks.run_shards(["night"])
+    assert "night" in runs()
+
+
+def test_summary_has_the_duration_of_each_shard(capsys):
+    """The expected duration stands beside it."""
+    checks.run_shards(["two three"])
+    summary = capsys.readouterr().out.partition("== summary")[2]
+    found = re.findall(r"^(\w+): (\w+) in \d+:\d\d, expected (\S+)$", summary, re.MULTILINE)
+    assert found == [("two", "FAILED", "2:00"), ("three", "passed", "3:00")]
+
+
+def test_list_has_the_expected_durations(capsys):
+    """Its total leaves out the nightly shards."""
+    checks.run_shards(["one"])
+    capsys.readouterr()
+    checks.list_shards([""])
+    *rows, total = capsys.readouterr().out.splitlines()
+    assert [row.split()[:3] for row in rows[-2:]] == [["three", "release", "3"], ["night", "nightly", "40"]]
+    assert re.findall(r"\d+", total) == ["6", "5"]
 
 
 def test_shards_are_chosen_by_name_or_pattern(runs):

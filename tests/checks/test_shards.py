@@ -6,11 +6,14 @@ import shlex
 import subprocess
 import sys
 from collections import Counter
+from pathlib import PurePath
 
 import pytest
 
 from tests.applications.runs import APPLICATIONS
-from tests.checks.shards import GATE, INTEGRATION, SHARDS, TABLES, VARIANTS, find_part, matches
+from tests.checks.pages import find_pages
+from tests.checks.records import is_input
+from tests.checks.shards import GATE, INTEGRATION, SHARDS, SWEEPS, TABLES, VARIANTS, find_part, matches, may_have_tests
 from tests.integration.software import CONDA_PACKAGES, PACKAGES
 from tests.releases.commits import COMMITS, LAST_RELEASE
 from tests.tidy import ROOT
@@ -55,6 +58,16 @@ def find_cached_part(target, test):
 
 
 @functools.cache
+def is_collected(target, part, file):
+    """Whether pytest gets to this file, through the folders above it."""
+    return all(may_have_tests(TABLES[target], part, str(path)) for path in (file, *PurePath(file).parents[:-1]))
+
+
+def file_of(test):
+    return test.partition("::")[0]
+
+
+@functools.cache
 def selected_by(command):
     """Return the tests that a call of `make test`, `make integration` or `make heavy` would run."""
     _, target, *variables = shlex.split(command)
@@ -65,7 +78,10 @@ def selected_by(command):
     ignored = tuple(f"{folder}/" for folder in re.findall(r"--ignore=(\S+)", options))
     tests = {test for test in tests if not test.startswith(ignored)}
     part = re.search(r"--part=(\S+)", options)
-    return {test for test in tests if part is None or find_cached_part(target, test) == part[1]}
+    if part is None:
+        return tests
+    tests = {test for test in tests if is_collected(target, part[1], file_of(test))}
+    return {test for test in tests if find_cached_part(target, test) == part[1]}
 
 
 def find_commands(*targets):
@@ -148,6 +164,53 @@ def test_option_part_selects_the_tests_of_the_table():
     command = [sys.executable, "-m", "pytest", *options, "tests/integration/test_rolling_deploys.py"]
     output = subprocess.check_output(command, cwd=ROOT, text=True)
     assert re.findall(r"::(\w+)", output) == ["test_a_bug_fix_is_rolled_forwards_and_back_and_then_a_migration"]
+
+
+@pytest.mark.integration
+def test_option_part_loads_only_the_files_of_the_part(tmp_path):
+    """A file of another part does not even have to compile."""
+    files = {"cli/test_job.py": "?", "cli/test_new.py": "def test_new(): pass", "raft/conftest.py": "?"}
+    for file, text in files.items():
+        (tmp_path / "tests" / file).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / "tests" / file).write_text(text)
+    options = ["-q", "--disable-plugin-autoload", "-p", "tests.checks.plugin", "--part=command-line"]
+    command = [sys.executable, "-m", "pytest", *options, "--import-mode=importlib", f"--rootdir={tmp_path}", tmp_path]
+    assert "1 passed" in subprocess.run(command, cwd=ROOT, capture_output=True, text=True).stdout
+
+
+@pytest.mark.integration
+@with_all_tests
+def test_each_shard_declares_the_pages_that_its_tests_name():
+    """Otherwise it would stay passed after a change to such a page."""
+    missing = {}
+    for name, shard in SHARDS.items():
+        tests = set().union(*(selected_by(each) for each in shard.commands if each.split()[1] in TABLES))
+        if pages := [page for page in find_pages(set(map(file_of, tests))) if not is_input(page, shard)]:
+            missing[name] = sorted(pages)
+    assert missing == {}, "add these to `pages` in tests/checks/shards.py"
+
+
+def test_page_is_found_in_the_f_string_of_a_support_module():
+    """tests/cli/deployment.py opens the pages of these recipes."""
+    assert "docs/deploy.md" in find_pages(["tests/cli/test_deploy_recipes.py"])
+    assert find_pages(["tests/raft/test_quorum.py"]) == set()
+
+
+def test_each_sweep_is_in_the_shard_of_the_sweeps():
+    """Any other shard would give it no time, and so only one seed."""
+    found = [
+        f"{path.relative_to(ROOT / 'tests')}::{name}"
+        for path in ROOT.glob("tests/**/test_*.py")
+        if not path.is_relative_to(ROOT / "tests/checks")
+        for name in re.findall(r"^def (test_\w+)\([^)]*\bsweep\b", path.read_text(), re.MULTILINE)
+    ]
+    assert sorted(found) == sorted(SWEEPS)
+
+
+def test_release_check_leaves_room_below_three_hours():
+    """It aims at two hours, and the durations vary by up to a quarter from run to run."""
+    assert all(shard.minutes for shard in SHARDS.values())
+    assert 1.25 * sum(shard.minutes for shard in SHARDS.values() if not shard.is_nightly) <= 180
 
 
 def test_files_with_whole_deployments_or_other_programs_have_a_shard():

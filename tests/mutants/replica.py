@@ -643,12 +643,16 @@ MUTANTS = [
 
 
 def tests_of(module: ModuleType) -> dict[str, Check]:
-    """Return the tests of a module, with one check for each set of parameters."""
+    """Return the tests of a module, with one check for each set of parameters.
+
+    Heavy tests are left out: most run only at night, and a known bug has to be caught before a release.
+    """
     checks: dict[str, Check] = {}
     for name, function in vars(module).items():
-        if not name.startswith("test_") or not inspect.isfunction(function):
+        all_marks = getattr(function, "pytestmark", [])
+        if not name.startswith("test_") or not inspect.isfunction(function) or _is_heavy(all_marks):
             continue
-        marks = [mark for mark in getattr(function, "pytestmark", []) if mark.name == "parametrize"]
+        marks = [mark for mark in all_marks if mark.name == "parametrize"]
         spans = []
         for mark in marks:
             given = mark.args[0]
@@ -656,12 +660,17 @@ def tests_of(module: ModuleType) -> dict[str, Check]:
             rows = [
                 row.values if isinstance(row, type(pytest.param())) else row if len(names) > 1 else (row,)
                 for row in mark.args[1]
+                if not _is_heavy(getattr(row, "marks", ()))
             ]
             spans.append([dict(zip(names, row)) for row in rows])
         for number, values in enumerate(itertools.product(*spans)):
             arguments = {key: value for chosen in values for key, value in chosen.items()}
             checks[f"{name.removeprefix('test_')}-{number}"] = with_fixtures(function, arguments)
     return checks
+
+
+def _is_heavy(marks) -> bool:
+    return any(mark.name == "heavy" for mark in marks)
 
 
 def with_fixtures(function: Callable[..., None], arguments: dict[str, Any]) -> Check:

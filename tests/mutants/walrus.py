@@ -238,6 +238,7 @@ def first_failure(mutant: Mutant, *, harmless: bool = False) -> str | None:
     """Run the tests with the bug, or without it if `harmless`. Returns the name of the first failing test."""
     locate(mutant.target)  # a mutant of nothing would be an error in every test, and seem caught
     options = ["-x", "-q", "-n", "0", "--timeout", "0", "-p", "no:randomly", "-p", "tests.mutants.plugin"]
+    options += ["-m", "not heavy"]  # a known bug has to be caught before a release, and not only at night
     command = [sys.executable, "-m", "pytest", *options, f"tests/walrus/test_{CATCHERS[mutant.name]}"]
     environment = {**os.environ, "PYTHONPATH": str(ROOT), "PLANTED_MUTANT": "" if harmless else mutant.name}
     try:

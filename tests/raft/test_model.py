@@ -37,6 +37,17 @@ def test_many_schedules(first: int) -> None:
         assert story is None, story
 
 
+@pytest.mark.heavy
+def test_schedules_hold_with_new_seeds(sweep):
+    """The same for schedules that no test has tried before."""
+
+    def check(seed):
+        story = run_seed(seed)
+        assert story is None, story
+
+    sweep(check)
+
+
 def test_a_seed_is_one_schedule() -> None:
     """The same seed gives the same commands and states. So do the commands alone."""
     one, other = Schedule(5), Schedule(5)

@@ -92,6 +92,13 @@ def test_each_call_has_its_effect_in_20_000_short_runs(block: int) -> None:
     _run_short(range(10_000 + block * 100, 10_100 + block * 100))
 
 
+@pytest.mark.heavy
+@pytest.mark.parametrize("profile", PROFILES)
+def test_each_call_has_its_effect_with_new_seeds(sweep, profile):
+    """The same in shorter runs that no test has tried before."""
+    sweep(lambda seed: _run(seed, profile, seconds=2.0))
+
+
 def _run_short(seeds: range) -> None:
     """Run all seeds, and then report all failures."""
     failed = []

@@ -44,6 +44,13 @@ def test_nothing_is_lost(profile: str) -> None:
     assert outcome.expected_loss is None or PROFILES[profile].expected_loss
 
 
+@pytest.mark.heavy
+@pytest.mark.parametrize("profile", PROFILES)
+def test_profile_loses_nothing_with_new_seeds(sweep, profile):
+    """The same in whole runs."""
+    sweep(lambda seed: Simulation(seed=seed, profile=profile).run())
+
+
 @pytest.mark.slow
 def test_a_seed_decides_everything() -> None:
     """Two processes with different hash seeds have the same trace, byte for byte. Another seed has another trace."""
@@ -129,6 +136,13 @@ def test_a_typed_state_machine_runs_under_every_profile(profile: str) -> None:
     outcome = Simulation(Stock, workload=Restocking, upgrade=NextStock, seed=1, profile=profile, seconds=SECONDS).run()
     assert outcome.calls > 0
     assert outcome.verdict in ("linearizable", "unknown") or PROFILES[profile].expected_loss
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize("profile", ["all", "rollouts"])
+def test_typed_state_machine_runs_with_new_seeds(sweep, profile):
+    """The same in whole runs."""
+    sweep(lambda seed: Simulation(Stock, workload=Restocking, upgrade=NextStock, seed=seed, profile=profile).run())
 
 
 @pytest.mark.slow

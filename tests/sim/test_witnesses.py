@@ -24,3 +24,9 @@ def test_witnessed_reads_pass_the_linearizability_check(run):
         if simulation.events["confirmed"]:
             break
     assert simulation.events["confirmed"] > 0
+
+
+@pytest.mark.heavy
+def test_witnessed_reads_are_linearizable_with_new_seeds(sweep):
+    """The seed chooses the profile and the number of members."""
+    sweep(lambda seed: WitnessedSimulation(seed=seed, profile=PROFILES[seed % len(PROFILES)]).run())

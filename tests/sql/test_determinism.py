@@ -97,6 +97,12 @@ def test_trials_and_restores_leave_no_trace(seed: int) -> None:
         assert serving.read(f"SELECT * FROM {table}") == restored.read(f"SELECT * FROM {table}")
 
 
+@pytest.mark.heavy
+def test_trials_leave_no_trace_with_new_seeds(sweep):
+    """The same in runs that no test has tried before."""
+    sweep(test_trials_and_restores_leave_no_trace)
+
+
 def apply(member: Member, command: Execute | Commit) -> Any:
     """Return the reply to a command."""
     return decode_reply(member.state_machine.apply(encode(command)))

@@ -172,6 +172,13 @@ def test_state_behaves_as_plain_python(first_seed, seeds):
         compare(seed)
 
 
+@pytest.mark.heavy
+@pytest.mark.usefixtures("first_seed")  # for its limits
+def test_state_equals_the_model_with_new_seeds(sweep):
+    """The same for programs that no test has tried before."""
+    sweep(compare)
+
+
 FAULTS = {
     "new values are not copied when the command ends": (commit.Commit, "convert", lambda _, value, *rest: value),
     "an undo leaves keys at the end": (dicts.DictNode, "_restore_order", lambda *_: None),

@@ -71,6 +71,12 @@ def test_both_ways_give_the_same_errors_warnings_hashes_and_snapshots(seeds):
         compare(seed)
 
 
+@pytest.mark.heavy
+def test_both_ways_agree_with_new_seeds(sweep):
+    """The same for commands that no test has tried before."""
+    sweep(compare)
+
+
 FAULTS = {
     "the hash keeps what was replaced": (compact.PairNode, "_hash", property(lambda _: 0)),
     "an invalid int is let in": (admission, "_needs_no_conversion", lambda _: "True"),

@@ -5,6 +5,7 @@ import contextlib
 import errno
 import gc
 import logging
+import random
 import shutil
 import sys
 import threading
@@ -52,6 +53,23 @@ def test_generated_calls_report_what_is_stored(kind, schedule, consistency, seed
             error.add_note(f"seed {seed}")
             raise
     assert broken == {}
+
+
+@pytest.mark.heavy
+def test_generated_calls_report_what_is_stored_with_new_seeds(sweep):
+    """The seed chooses the class and the settings too."""
+
+    def check(seed):
+        rng = random.Random(seed)
+        program = CarelessProgram(
+            rng.choice([SyncEach(), Milliseconds(250), NoFsync()]),
+            rng.choice([StrictlyAtOnce(), AtLeastOnce(1), AtLeastOnce(3)]),
+            seed,
+        )
+        program.run(rng.choice([Walrus, AsyncWalrus]))
+        assert not list(program.broken_rules())
+
+    sweep(check)
 
 
 # --- one case each --------------------------------------------------------------------------------------------------

@@ -197,7 +197,7 @@ def test_crash_within_a_group(name: str) -> None:
     assert crash_everywhere(setup, script, eager=False).judged > 10
 
 
-@pytest.mark.heavy
+@pytest.mark.integration
 def test_crash_with_many_segments() -> None:
     """A superblock of several sectors is never lost, while segments are created and removed."""
     setup = _fill("t", 34, 900)
@@ -331,6 +331,12 @@ def test_many_random_generations() -> None:
     """The same with 20,000 logs."""
     for seed in range(100_000, 120_000):
         _live_six_times(seed)
+
+
+@pytest.mark.heavy
+def test_logs_survive_crashes_with_new_seeds(sweep):
+    """The same with logs that no test has tried before."""
+    sweep(_live_six_times)
 
 
 def _live_six_times(seed: int, *, restarts: bool = True) -> None:

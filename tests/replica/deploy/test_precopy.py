@@ -490,3 +490,9 @@ def test_acknowledged_results_survive_faults_in_each_phase(seed):
             rollout.start(node.id, rng.choice([node.release.code, node.release.code, *codes]))
     rollout.run(1.0)
     rollout.finish()
+
+
+@pytest.mark.heavy
+def test_acknowledged_results_survive_with_new_seeds(sweep):
+    """The same in runs that no test has tried before."""
+    sweep(test_acknowledged_results_survive_faults_in_each_phase)

@@ -93,3 +93,9 @@ def test_every_order_keeps_its_acknowledged_effect(seed):
     orders = listed(cluster, 1)
     assert sorted(orders) == sorted(["a50", *(Shop.order.decode(each.result[0]) for each in operator.calls)])
     assert [listed(cluster, each) for each in cluster.nodes] == [orders] * 3
+
+
+@pytest.mark.heavy
+def test_every_order_keeps_its_effect_with_new_seeds(sweep):
+    """The same in runs that no test has tried before."""
+    sweep(test_every_order_keeps_its_acknowledged_effect)

@@ -213,3 +213,9 @@ def test_writes_continue_whenever_the_disk_of_the_leader_hangs(seed):
     leader.stall_disk(False)
     cluster.recover()
     cluster.check()
+
+
+@pytest.mark.heavy
+def test_writes_continue_with_new_seeds(sweep):
+    """The same in runs that no test has tried before."""
+    sweep(test_writes_continue_whenever_the_disk_of_the_leader_hangs)

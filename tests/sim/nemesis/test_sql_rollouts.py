@@ -26,6 +26,12 @@ def test_whole_runs(seed):
     assert report.calls > 0
 
 
+@pytest.mark.heavy
+def test_whole_runs_pass_with_new_seeds(sweep):
+    """The same in runs that no test has tried before."""
+    sweep(run_sql)
+
+
 def forget_the_upload(right):
     """A member that loads a snapshot lacks the statements that an open transaction has sent ahead."""
     return lambda data: (right(data)[0], data[:0])

@@ -21,6 +21,13 @@ def test_verdicts_replace_no_result(seed):
     UndeclaredChanges(seed, "verdicts").run()
 
 
+@pytest.mark.heavy
+@pytest.mark.parametrize("result_checks", ["receipts", "verdicts"])
+def test_results_stand_with_new_seeds(sweep, result_checks):
+    """Each kind of check keeps its guarantee."""
+    sweep(lambda seed: UndeclaredChanges(seed, result_checks).run())
+
+
 @pytest.mark.parametrize("seed", sample(range(200, 220), integration=(200,)))
 def test_archive_of_a_healthy_cluster_exports_with_the_present_behaviour(seed, monkeypatch):
     """A refusal is a failure, once the status says that the uploads have ended."""

@@ -46,6 +46,18 @@ def test_databases_agree_in_a_long_run(tmp_path, topic, seed):
     assert compare(tmp_path, seed, [topic, *others], rounds=8).counts["Commit"]
 
 
+@pytest.mark.heavy
+@pytest.mark.parametrize("topics", [1, 2, 3])
+def test_databases_agree_with_new_seeds(sweep, tmp_path_factory, topics):
+    """The seed chooses the topics that the transactions mix."""
+
+    def check(seed):
+        chosen = random.Random(seed).sample(list(TOPICS), topics)
+        compare(tmp_path_factory.mktemp("databases"), seed, chosen, rounds=4)
+
+    sweep(check)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("name", representatives(SHORT_FUNCTIONS, "substr", "max"))
 def test_short_function_has_the_same_result_on_either_thread(tmp_path, name):
