@@ -136,6 +136,7 @@ $(VENV)/.ready-demo: pyproject.toml constraints.txt
 		--no-compile setuptools
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --only-binary :all: -c constraints.txt \
 		--no-build-isolation --no-compile -e '.[http]'
+	@$(BIN)/python -m compileall -q -j 0 src
 	@touch $@
 
 # A browser driver, a fuzzer, the oldest and the newest SQLAlchemy 2.0, and an older SQLite, for `make integration`.
