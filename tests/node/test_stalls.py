@@ -104,6 +104,8 @@ async def _snapshots_on_all_nodes(directory: Path, state_machine: type[Large], s
         nodes = list(cluster.nodes.values())
         began = time.monotonic()
         taking = [asyncio.create_task(node.force_snapshot(timeout=seconds)) for node in nodes]
+        # A follower that applied a call first would postpone its snapshot until the leader has confirmed the result.
+        await until(lambda: all(node_driver(node).replica.snapshots.snapshotter.is_running for node in nodes))
         calls = [asyncio.create_task(leader.propose(b"SET n %d" % n, timeout=seconds)) for n in range(100)]
         assert all(index > 0 for index in await asyncio.gather(*taking))
         took = time.monotonic() - began

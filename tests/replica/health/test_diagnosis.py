@@ -13,14 +13,14 @@ SICK_DISK = Diagnosis(Fitness.SICK, DISK)
 SICK_MACHINE = Diagnosis(Fitness.SICK, MACHINE)
 
 
-def symptoms(waits=(), their_waits=({}, {}), *, stuck=None, quorum=2, timeout=1.0, backs_off=False):
+def symptoms(waits=(), their_waits=({}, {}), *, stuck=None, quorum=2, timeout=1.0, load=()):
     return Symptoms(
         election_timeout=timeout,
         waits=dict(waits),
         their_waits=list(their_waits),
         quorum=quorum,
         overtaken=[Overtaken(*stuck)] if stuck else [],
-        suspects_load=backs_off,
+        suspected_load=frozenset(load),
     )
 
 
@@ -41,7 +41,8 @@ TABLE = {
     "other continent": (symptoms({NETWORK: 0.2}), HEALTHY),
     "slow links": (symptoms({NETWORK: 0.8}), Diagnosis(Fitness.SLOW, NETWORK)),
     "all are far apart": (symptoms({NETWORK: 0.8}, [{NETWORK: 0.2}] * 2), HEALTHY),
-    "slow in a back-off": (symptoms({DISK: 0.5}, backs_off=True), HEALTHY),
+    "slow in a back-off": (symptoms({DISK: 0.5}, load=[DISK]), HEALTHY),
+    "slow in a back-off for another resource": (symptoms({DISK: 0.5, MACHINE: 0.5}, load=[MACHINE]), SICK_DISK),
     "long sync": (symptoms(stuck=(DISK, 1.9, 0.0)), HEALTHY),
     "stuck sync": (symptoms(stuck=(DISK, 2.1, 0.0)), SICK_DISK),
     "pause with a short election timeout": (symptoms(stuck=(DISK, 0.5, 0.0), timeout=0.1), HEALTHY),
@@ -55,10 +56,11 @@ TABLE = {
     "hopeless": (symptoms(stuck=(DISK, 65.0, 20.0)), SICK_DISK),
     "command is slow everywhere": (symptoms(stuck=(MACHINE, 6.0, 5.0)), HEALTHY),
     "command is very slow everywhere": (symptoms(stuck=(MACHINE, 101.0, 100.0)), HEALTHY),
-    "stuck command in a back-off": (symptoms(stuck=(MACHINE, 4.1, 0.2), backs_off=True), SICK_MACHINE),
-    "long query": (symptoms(stuck=(MACHINE, 4.1, 0.2, 7)), SICK_MACHINE),
-    "long query in a back-off": (symptoms(stuck=(MACHINE, 6.0, 0.2, 7), backs_off=True), HEALTHY),
-    "endless query in a back-off": (symptoms(stuck=(MACHINE, 7.1, 0.2, 7), backs_off=True), SICK_MACHINE),
+    "stuck command in a back-off": (symptoms(stuck=(MACHINE, 4.1, 0.2), load=[MACHINE]), SICK_MACHINE),
+    "long snapshot": (symptoms(stuck=(MACHINE, 4.1, 0.2, 7)), SICK_MACHINE),
+    "long snapshot in a back-off": (symptoms(stuck=(MACHINE, 6.0, 0.2, 7), load=[MACHINE]), HEALTHY),
+    "long snapshot in a back-off for a disk": (symptoms(stuck=(MACHINE, 6.0, 0.2, 7), load=[DISK]), SICK_MACHINE),
+    "endless snapshot in a back-off": (symptoms(stuck=(MACHINE, 7.1, 0.2, 7), load=[MACHINE]), SICK_MACHINE),
 }
 
 

@@ -1,5 +1,6 @@
 """What slows all nodes, or whichever node leads, is no sickness."""
 
+from functools import partial
 from itertools import pairwise
 
 import pytest
@@ -8,6 +9,7 @@ from octopii.replica.apply.work import QueryWork, SnapshotWork
 from octopii.sim.checks.backups import request_backup
 from tests.replica.clusters import Node
 from tests.replica.health.busy_clusters import LIMITS, BusyCluster, is_ready, move_away, starve
+from tests.replica.slow_clusters import slow_cluster
 from tests.sampling import sample
 
 pytestmark = pytest.mark.slow
@@ -112,6 +114,64 @@ def test_work_that_would_fail_calls_moves_the_leadership_in_a_back_off(monkeypat
         busy.run(12)
     assert len(busy.elections) == 2
     assert max((call.ended_at if call.done else busy.world.now) - call.started_at for call in busy.client.calls) < 9
+
+
+def test_repeated_report_holds_up_writes_no_longer_than_the_first(monkeypatch):
+    """The second query runs in a back-off, which would save no election: the query outlasts any excuse."""
+    busy = BusyCluster(pause=0.1)
+    slow_down_work(monkeypatch, QueryWork, 12.0)
+    for _ in range(2):
+        busy.cluster.client(at=busy.cluster.leader.id, limits=LIMITS).query(timeout=1.0)  # so it runs only once
+        busy.run(22)
+    assert len(busy.elections) == 2
+    assert max(call.ended_at - call.started_at for call in busy.client.calls if call.done) < 5
+
+
+def test_back_off_after_reports_does_not_hide_a_slow_disk(monkeypatch):
+    """It excuses only waits for the state machine."""
+    busy = BusyCluster(pause=0.2)
+    slow_down_work(monkeypatch, QueryWork, 6.0)
+    for seconds in (37, 24):
+        busy.cluster.client(at=busy.cluster.leader.id, limits=LIMITS).query(timeout=1.0)  # so it runs only once
+        busy.run(seconds)
+    assert len(busy.elections) == 2
+    busy.cluster.leader.slow_sync = 0.5
+    busy.run(6)
+    assert len(busy.elections) == 3
+
+
+@pytest.mark.parametrize("lead", [0.0, 2.0], ids=["together", "followers end first"])
+def test_shared_snapshot_causes_no_election(monkeypatch, lead):
+    """The followers apply a command just before their snapshots, and the leader only after its own."""
+    cluster = slow_cluster()
+    client = cluster.client(limits=LIMITS)
+    cluster.write(client)
+    leader, term = cluster.leader, cluster.leader.replica.raft.term
+    slow_down_work(monkeypatch, SnapshotWork, 8.0 + lead)
+    request_backup(leader, "the test")
+    call = client.propose(cluster.name(), timeout=60.0)
+    cluster.world.run(0.3)
+    slow_down_work(monkeypatch, SnapshotWork, 8.0)
+    for node in cluster.followers:
+        node.enter(
+            partial(node.replica.snapshots.snapshotter.request, "the test")
+        )  # a backup would wait for the leader
+    cluster.world.run(15)
+    assert call.ended_at - call.started_at > 8
+    assert leader.replica.raft.term == term
+
+
+def test_stuck_leader_gives_way_soon_after_a_shared_snapshot(monkeypatch):
+    """The snapshot excuses its waits only for a few seconds after its end."""
+    busy = BusyCluster(pause=0.5)
+    slow_down_work(monkeypatch, SnapshotWork, 30.0)
+    for node in busy.nodes:
+        request_backup(node, "the test")
+    busy.run(31)
+    assert busy.elections == []
+    busy.first_leader.is_apply_stuck = True
+    busy.run(9)
+    assert len(busy.elections) == 1
 
 
 def test_node_that_holds_its_own_interpreter_is_not_starved():

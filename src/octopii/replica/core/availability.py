@@ -79,6 +79,7 @@ class ApplyStall(msgspec.Struct, frozen=True):
     place: str
     activity: str
     remedy: str
+    seconds: float
     needs_restart: bool = False
     """Whether only a restart can end the call. A query is interrupted, and a snapshot just takes its time."""
 

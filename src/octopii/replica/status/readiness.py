@@ -3,18 +3,21 @@
 A node is ready if it would accept a call now, and answer it without waiting for an election or for its own progress.
 A node whose commands are paused for a deploy is ready: it serves queries and keys, and a rolling restart waits for it.
 So is a node whose cluster refuses writes for lack of room: no other node would do better, and deletes need a way in.
+So is a node in a snapshot that all voters take at the same time, until calls would time out.
 """
 
+from octopii.replica.apply.work import SnapshotWork
 from octopii.replica.calls.shortage import Shortage
 from octopii.replica.cluster.catch_up import CatchUp
 from octopii.replica.core.apply_pipeline import ApplyPipeline
-from octopii.replica.core.availability import describe_slowness
+from octopii.replica.core.availability import ApplyStall, describe_slowness
 from octopii.replica.core.local_node import LocalNode
 from octopii.replica.core.peer_health import PeerHealthTable
 from octopii.replica.core.writer import ReadyWriter
 from octopii.replica.deploy.group import DeployGroup
+from octopii.replica.health.diagnosis import SICK_SECONDS
 from octopii.replica.status.warnings import stall_warning
-from octopii.wire.peer_messages import MemberStatus
+from octopii.wire.peer_messages import MemberStatus, Resource
 
 MAX_LAG_ELECTIONS = 4
 """Election timeouts by which a ready node may apply entries later than its leader. A burst of writes takes less."""
@@ -68,13 +71,22 @@ class Readiness:
             missing.append(f"it has stopped applying commands at entry {failure.index}: {failure.reason}")
         else:
             missing.append(self._missing_leader() or self._missing_progress(lags=self._lags))
-        missing.append(stall_warning(self._node))
-        if availability.is_sick and availability.stall is None:
+        if availability.stall is not None and not self._is_in_shared_snapshot(availability.stall):
+            missing.append(stall_warning(self._node))
+        elif availability.is_sick:
             missing.append(describe_slowness(availability.diagnosis))
         takes_deletes = self._shortage.disk_error is not None and not disk.is_critical
         if (disk.is_low and not takes_deletes) or self._writer.is_disk_full:
             missing.append(f"its disk is nearly full: {disk.free_bytes:,} bytes free")
         return [reason for reason in missing if reason]
+
+    def _is_in_shared_snapshot(self, stall: ApplyStall) -> bool:
+        """Whether calls only wait for a snapshot, and would wait at each of the other voters too."""
+        if not isinstance(self._pipeline.running, SnapshotWork) or stall.seconds > self._node.config.call_timeout:
+            return False
+        voters = self._health.other_voters
+        waits_ms = [self._health.waits_ms(peer) or {} for peer in voters if self._health.is_serving(peer)]
+        return bool(voters) and all(each.get(Resource.STATE_MACHINE, 0) > 1000 * SICK_SECONDS for each in waits_ms)
 
     @property
     def has_started(self) -> bool:
