@@ -101,7 +101,7 @@ which-python:
 
 # Without site-packages (-S), where another package called `tests` would hide this project's folder.
 release-check:
-	$(if $(ARGS)$(SHARD)$(filter-out $@,$(MAKECMDGOALS)),$(error choose shards with SHARDS="NAME ..."; make shards lists them))
+	$(if $(ARGS)$(SHARD)$(shards)$(filter-out $@,$(MAKECMDGOALS)),$(error choose shards with SHARDS="NAME ..."; make shards lists them))
 	$(require_python)
 	@"$(PYTHON)" -S -m tests.checks release "$(SHARDS)"
 

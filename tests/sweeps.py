@@ -75,6 +75,6 @@ def pytest_terminal_summary(terminalreporter):
     passed = terminalreporter.stats.get("passed", [])
     counts = {report.nodeid: count for report in passed for name, count in report.user_properties if name == "seeds"}
     if counts:
-        terminalreporter.section(f"{sum(counts.values()):,} runs from seed {_first_seed(terminalreporter.config)}")
+        terminalreporter.section(f"runs from seed {_first_seed(terminalreporter.config)} on: {sum(counts.values()):,}")
         for test, count in sorted(counts.items()):
             terminalreporter.line(f"{count:7,}  {test}")

@@ -7,7 +7,9 @@ has to be on every node exactly once.
 
 import asyncio
 import contextlib
+import shutil
 import signal
+import sys
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -179,7 +181,8 @@ class Demo:
         self._say("The cluster runs until Ctrl-C. Look at it, or harm it:", "bold")
         for page in self._cluster.status_pages[:1]:
             self._say(f"        {page}")
-        self._say(f"        octopii status --watch --cluster {addresses}")
+        command = "octopii" if shutil.which("octopii") else sys.argv[0]
+        self._say(f"        {command} status --watch --cluster {addresses}")
         self._say(f"        kill -9 {self._leader_process()}")
         while True:
             for node in self._cluster.nodes.values():

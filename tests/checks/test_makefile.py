@@ -21,7 +21,7 @@ def test_make_repairs_an_environment_without_pip(tmp_path, is_active):
     assert str(tmp_path) in subprocess.check_output([python, "-m", "pip", "--version"], text=True)
 
 
-@pytest.mark.parametrize("mistake", ["ARGS=orms", "SHARD=orms", "orms"])
+@pytest.mark.parametrize("mistake", ["ARGS=orms", "SHARD=orms", "shards=orms", "orms"])
 def test_release_check_refuses_a_shard_that_is_named_in_the_wrong_way(mistake):
     """It would run all shards, for hours."""
     command = ["make", "--dry-run", "release-check", mistake]

@@ -50,7 +50,7 @@ def test_failed_sweep_prints_a_command_that_repeats_the_failure(run_pytest):
 def test_sweep_ends_when_its_time_is_spent(run_pytest):
     """Each seed takes a minute on its clock. The output has the first seed and the number of runs."""
     output = run_pytest("-k", "minutes", "--sweep-minutes=7")
-    assert f" 7 runs from seed {sweeps.seed_of_source()} " in output
+    assert f" runs from seed {sweeps.seed_of_source()} on: 7 " in output
 
 
 @pytest.mark.parametrize(("cases", "workers", "seconds"), [(1, 2, 600), (10, 1, 60), (10, 2, 120)])

@@ -10,49 +10,86 @@ from tests.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 
+MAY_END = threading.Event()
+
+
+class Held(KvStateMachine):
+    def snapshot(self):
+        MAY_END.wait()
+        return super().snapshot()
+
 
 @pytest.fixture
-def hold_snapshots(octopii_cluster):
-    """Return a function that starts a cluster, and returns those of its nodes that are stalled in a snapshot."""
-    may_end = threading.Event()
+def stall(octopii_cluster):  # so that the snapshots end before the cluster stops
+    """Return a function that begins a snapshot on some nodes, and returns when they all warn of it."""
 
-    class Held(KvStateMachine):
-        def snapshot(self):
-            may_end.wait()
-            return super().snapshot()
-
-    def hold(count, **settings):
-        cluster = octopii_cluster(Held, **settings)
-        held = sorted(cluster.nodes.values(), key=lambda node: node.is_leader)[:count]
-        for node in held:
+    def begin(*nodes):
+        MAY_END.clear()
+        for node in nodes:
             pool.submit(node.force_snapshot, timeout=60)
-        wait_until(lambda: all("stalled" in node.status["warnings"] for node in held))
-        return held
+        wait_until(lambda: all("stalled" in node.status["warnings"] for node in nodes))
 
     with ThreadPoolExecutor(3) as pool:
-        try:
-            yield hold
-        finally:
-            may_end.set()
+        yield begin
+        MAY_END.set()
+
+
+@pytest.fixture
+def start(octopii_cluster):
+    """Return a function that starts a cluster, and returns its nodes with the leader last."""
+
+    def start_nodes(call_timeout=600, **settings):
+        cluster = octopii_cluster(Held, call_timeout=call_timeout, **settings)
+        return sorted(cluster.nodes.values(), key=lambda node: node.is_leader)
+
+    return start_nodes
 
 
 def is_unready(node):
     return any("taking a snapshot" in reason for reason in node.status["not_ready"])
 
 
-def test_shared_snapshot_leaves_the_nodes_ready(hold_snapshots):
-    """Their status still warns of it."""
-    nodes = hold_snapshots(3, call_timeout=600)
+def wait_until_ready(nodes):
     wait_until(lambda: not any(node.status["not_ready"] for node in nodes))
 
 
-def test_shared_snapshot_makes_the_nodes_unready_after_the_call_timeout(hold_snapshots):
+def test_shared_snapshot_leaves_the_nodes_ready(start, stall):
+    """Their status still warns of it."""
+    nodes = start()
+    stall(*nodes)
+    wait_until_ready(nodes)
+
+
+def test_shared_snapshot_leaves_followers_ready_that_are_an_entry_behind(start, stall):
+    """Their lag is not their fault."""
+    *followers, leader = start()
+    stall(*followers)
+    leader.propose("SET ahead yes")
+    wait_until(lambda: all("not caught up" in str(node.status["not_ready"]) for node in followers))
+    stall(leader)
+    wait_until_ready(followers)
+
+
+def test_shared_snapshot_makes_the_nodes_unready_after_the_call_timeout(start, stall):
     """From then on, calls would fail instead of waiting."""
-    nodes = hold_snapshots(3, call_timeout=2)
+    nodes = start(call_timeout=2)
+    stall(*nodes)
     wait_until(lambda: all(map(is_unready, nodes)))
 
 
-@pytest.mark.parametrize(("held", "nodes"), [(1, 3), (2, 3), (1, 1)])
-def test_snapshot_that_not_all_of_several_voters_share_makes_a_node_unready(hold_snapshots, held, nodes):
+@pytest.mark.parametrize(("held", "size"), [(1, 3), (2, 3), (1, 1)])
+def test_snapshot_that_not_all_of_several_voters_share_makes_a_node_unready(start, stall, held, size):
     """A load balancer has a better choice then, or none at all."""
-    assert all(map(is_unready, hold_snapshots(held, nodes=nodes, call_timeout=600)))
+    nodes = start(nodes=size)[:held]
+    stall(*nodes)
+    assert all(map(is_unready, nodes))
+
+
+def test_snapshot_after_those_of_the_others_makes_a_node_unready(start, stall):
+    """They are free again."""
+    last, *others = start()
+    stall(*others)
+    MAY_END.set()
+    wait_until(lambda: not any("stalled" in node.status["warnings"] for node in others))
+    stall(last)
+    assert is_unready(last)

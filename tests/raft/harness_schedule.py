@@ -429,7 +429,7 @@ def explain(seed: int, failure: Failure) -> str:
         f"seed {seed} broke: {failure.rule}\n{small.detail}\n\n"
         f"shrunk from {len(failure.lines)} to {len(small.lines)} commands:\n"
         + "\n".join(f"  {line}" for line in small.lines)
-        + f"\n\nscenario file: {path}\nreplay: python -m tests.raft.harness_schedule --seed {seed}"
+        + f"\n\nscenario file: {path}\nreplay: .venv/bin/python -m tests.raft.harness_schedule --seed {seed}"
     )
 
 

@@ -162,7 +162,7 @@ def test_shared_snapshot_causes_no_election(monkeypatch, lead):
 
 
 def test_stuck_leader_gives_way_soon_after_a_shared_snapshot(monkeypatch):
-    """The snapshot excuses its waits only for a few seconds after its end."""
+    """The snapshot excuses only the entries that have waited for it."""
     busy = BusyCluster(pause=0.5)
     slow_down_work(monkeypatch, SnapshotWork, 30.0)
     for node in busy.nodes:
@@ -170,7 +170,7 @@ def test_stuck_leader_gives_way_soon_after_a_shared_snapshot(monkeypatch):
     busy.run(31)
     assert busy.elections == []
     busy.first_leader.is_apply_stuck = True
-    busy.run(9)
+    busy.run(6)
     assert len(busy.elections) == 1
 
 

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from octopii.replica.status.exchange import StatusExchange
-from octopii.wire.peer_messages import HEALTHY
+from octopii.wire.peer_messages import HEALTHY, Resource
 from tests.replica.health.busy_clusters import BusyCluster, is_ready, move_away, seen_by, starve
 from tests.sampling import sample
 
@@ -57,6 +57,21 @@ def test_next_sick_leader_gives_way_if_the_last_one_has_stayed_sick():
     busy.cluster.leader.slow_sync = 0.5
     busy.run(7)
     assert not busy.cluster.leader.slow_sync
+
+
+@pytest.mark.slow
+def test_back_off_for_a_disk_ends_while_another_goes_on():
+    """The second leader's disk has stayed slow, so the third cannot blame the load."""
+    busy = BusyCluster(members=5, pause=0.4)
+    busy.first_leader.slow_apply = 0.5
+    busy.run(5)
+    busy.first_leader.slow_apply = 0.0
+    for monitor in (node.replica.health for node in busy.nodes):
+        monitor._backoffs[Resource.STATE_MACHINE].until += 1000  # as after many repetitions
+    for seconds in (21, 7):
+        busy.cluster.leader.slow_sync = 0.5
+        busy.run(seconds)
+    assert len(busy.elections) == 3
 
 
 @pytest.mark.slow

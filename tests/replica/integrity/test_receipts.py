@@ -131,6 +131,23 @@ def test_leader_with_verdicts_may_die_at_once():
     assert served(cluster) == {}
 
 
+def test_leader_with_verdicts_gives_no_answer_until_its_receipt_is_committed():
+    """It is cut off while it applies the command, so the others may go on with another result."""
+    cluster = started(100, 90, 90, result_checks="verdicts")
+    client = client_at(cluster, 1)
+    cluster.commit_receipts()
+    leader = cluster.leader
+    leader.slow_apply = 0.1
+    committed = leader.replica.raft.committed
+    asked = client.propose(BUY, timeout=2.0)
+    cluster.world.run_until(lambda: leader.replica.raft.committed > committed)
+    for follower in cluster.followers:
+        cluster.world.network.cut_one_way(leader.id, follower.id)
+    cluster.wait(asked)
+    assert leader.replica.core.pipeline.applied_index > committed
+    assert asked.result is None
+
+
 @pytest.mark.slow
 def test_leader_logs_its_receipt_before_a_transfer(late_receipts):
     """The successor halts instead of logging its own."""

@@ -124,6 +124,11 @@ class PeerHealthTable:
         """The waits in a peer's last status; None if it does not report any."""
         return self._peers.get(peer, _UNKNOWN).waits_ms
 
+    def shortest_wait(self, resource: Resource) -> float:
+        """The seconds for which each other voter that serves reports to wait at least; 0 if there is no such voter."""
+        reports = (self.waits_ms(peer) or {} for peer in self.other_voters if self.is_serving(peer))
+        return min((waits.get(resource, 0) for waits in reports), default=0) / 1000
+
     def lags(self, peer: int) -> bool:
         """Whether a peer has been silent for an election timeout, or has applied none of its entries for as long."""
         known = self._peers.get(peer, _UNKNOWN)

@@ -10,12 +10,11 @@ from octopii.replica.apply.work import SnapshotWork
 from octopii.replica.calls.shortage import Shortage
 from octopii.replica.cluster.catch_up import CatchUp
 from octopii.replica.core.apply_pipeline import ApplyPipeline
-from octopii.replica.core.availability import ApplyStall, describe_slowness
+from octopii.replica.core.availability import describe_slowness
 from octopii.replica.core.local_node import LocalNode
 from octopii.replica.core.peer_health import PeerHealthTable
 from octopii.replica.core.writer import ReadyWriter
 from octopii.replica.deploy.group import DeployGroup
-from octopii.replica.health.diagnosis import SICK_SECONDS
 from octopii.replica.status.warnings import stall_warning
 from octopii.wire.peer_messages import MemberStatus, Resource
 
@@ -63,6 +62,7 @@ class Readiness:
         """Why the node is not ready; empty if it is."""
         availability, disk = self._node.availability, self._node.directory.disk_space
         failure, missing = availability.failure, []
+        shares_snapshot = self._shares_snapshot
         if availability.is_stopping:
             missing.append("it is shutting down")
         if availability.exclusion is not None:
@@ -70,8 +70,8 @@ class Readiness:
         if failure is not None:
             missing.append(f"it has stopped applying commands at entry {failure.index}: {failure.reason}")
         else:
-            missing.append(self._missing_leader() or self._missing_progress(lags=self._lags))
-        if availability.stall is not None and not self._is_in_shared_snapshot(availability.stall):
+            missing.append(self._missing_leader() or self._missing_progress(lags=self._lags and not shares_snapshot))
+        if availability.stall is not None and not shares_snapshot:
             missing.append(stall_warning(self._node))
         elif availability.is_sick:
             missing.append(describe_slowness(availability.diagnosis))
@@ -80,13 +80,15 @@ class Readiness:
             missing.append(f"its disk is nearly full: {disk.free_bytes:,} bytes free")
         return [reason for reason in missing if reason]
 
-    def _is_in_shared_snapshot(self, stall: ApplyStall) -> bool:
-        """Whether calls only wait for a snapshot, and would wait at each of the other voters too."""
-        if not isinstance(self._pipeline.running, SnapshotWork) or stall.seconds > self._node.config.call_timeout:
+    @property
+    def _shares_snapshot(self) -> bool:
+        """Whether calls wait for a long snapshot, but not too long yet, and would wait at each other voter too."""
+        stall = self._node.availability.stall
+        if stall is None or not isinstance(self._pipeline.running, SnapshotWork):
             return False
-        voters = self._health.other_voters
-        waits_ms = [self._health.waits_ms(peer) or {} for peer in voters if self._health.is_serving(peer)]
-        return bool(voters) and all(each.get(Resource.STATE_MACHINE, 0) > 1000 * SICK_SECONDS for each in waits_ms)
+        # The voter that began last always finds this true, so a load balancer is never left without a node.
+        is_shared = self._health.shortest_wait(Resource.STATE_MACHINE) > stall.seconds / 2
+        return is_shared and stall.seconds < self._node.config.call_timeout
 
     @property
     def has_started(self) -> bool:
