@@ -1,11 +1,12 @@
 """What slows all nodes, or whichever node leads, is no sickness."""
 
 from functools import partial
-from itertools import pairwise
+from itertools import pairwise, product
 
 import pytest
 
 from octopii.replica.apply.work import QueryWork, SnapshotWork
+from octopii.replica.core.availability import ApplyStall
 from octopii.sim.checks.backups import request_backup
 from tests.replica.clusters import Node
 from tests.replica.health.busy_clusters import LIMITS, BusyCluster, is_ready, move_away, starve
@@ -13,6 +14,8 @@ from tests.replica.slow_clusters import slow_cluster
 from tests.sampling import sample
 
 pytestmark = pytest.mark.slow
+
+BOTH_DELAYS = "slow_apply slow_sync"
 
 
 def slow_disks(busy):
@@ -61,14 +64,14 @@ def test_common_slowness_makes_no_node_sick(begin, seed):
     assert (busy.elections, busy.most_sick) == ([], 0)
 
 
-@pytest.mark.parametrize("delay", sample(["slow_apply", "slow_sync"], "slow_apply"))
+@pytest.mark.parametrize("delay", sample(["slow_apply", "slow_sync", BOTH_DELAYS], "slow_apply", BOTH_DELAYS))
 def test_load_of_the_leader_moves_it_once_in_each_doubling_period(delay):
     """Whichever node leads is slow."""
     busy = BusyCluster(pause=0.6)
 
     def load_the_leader():
-        for node in busy.nodes:
-            setattr(node, delay, 0.5 if node.replica.leadership.is_leader else 0.0)
+        for node, name in product(busy.nodes, delay.split()):
+            setattr(node, name, 0.5 if node.replica.leadership.is_leader else 0.0)
 
     busy.run(110, load_the_leader)
     first, second = (later - earlier for earlier, later in pairwise(busy.elections))
@@ -159,6 +162,22 @@ def test_shared_snapshot_causes_no_election(monkeypatch, lead):
     cluster.world.run(15)
     assert call.ended_at - call.started_at > 8
     assert leader.replica.raft.term == term
+
+
+@pytest.mark.parametrize("fault", [Node.pause, lambda node: node.stall_disk(True)], ids=["silent", "sick"])
+def test_snapshot_counts_as_shared_without_a_voter_that_cannot_serve(monkeypatch, fault):
+    """Otherwise a load balancer would have no node."""
+    busy = BusyCluster(pause=0.5)
+    useless, follower = busy.cluster.followers
+    fault(useless)
+    busy.run(4)
+    slow_down_work(monkeypatch, SnapshotWork, 9.0)
+    for node in (busy.first_leader, follower):
+        node.enter(partial(node.replica.snapshots.snapshotter.request, "the test"))
+    busy.run(3)
+    for node in (busy.first_leader, follower):
+        node.replica.availability.stall = ApplyStall("", "is still taking a snapshot", "", seconds=3.0)
+        assert node.replica.status.readiness.missing() == []
 
 
 def test_stuck_leader_gives_way_soon_after_a_shared_snapshot(monkeypatch):

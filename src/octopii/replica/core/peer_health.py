@@ -125,8 +125,13 @@ class PeerHealthTable:
         return self._peers.get(peer, _UNKNOWN).waits_ms
 
     def shortest_wait(self, resource: Resource) -> float:
-        """The seconds for which each other voter that serves reports to wait at least; 0 if there is no such voter."""
-        reports = (self.waits_ms(peer) or {} for peer in self.other_voters if self.is_serving(peer))
+        """The shortest wait, in seconds, among the other voters that could serve a call; 0 if there is none."""
+        fresh_since = self._node.clock.now - self._node.config.election_timeout
+        reports = [
+            self.waits_ms(peer) or {}
+            for peer in self.other_voters
+            if self.is_serving(peer) and not self.is_sick(peer) and self._peers[peer].heard_at > fresh_since
+        ]
         return min((waits.get(resource, 0) for waits in reports), default=0) / 1000
 
     def lags(self, peer: int) -> bool:

@@ -86,7 +86,7 @@ class Readiness:
         stall = self._node.availability.stall
         if stall is None or not isinstance(self._pipeline.running, SnapshotWork):
             return False
-        # The voter that began last always finds this true, so a load balancer is never left without a node.
+        # Voters begin at different times. An early one may be unready for a while, but the last one stays ready.
         is_shared = self._health.shortest_wait(Resource.STATE_MACHINE) > stall.seconds / 2
         return is_shared and stall.seconds < self._node.config.call_timeout
 
