@@ -16,6 +16,9 @@ from tests.checks.records import hash_files
 NEW_SEEDS = range(10**6, 10**9)
 """Where the first seed lies. The fixed seeds of other tests are all below this range."""
 
+MAX_SEED_SECONDS = 600
+"""A seed that runs for this long after the end of its sweep hangs."""
+
 
 def pytest_addoption(parser):
     """Add the options of the sweeps."""
@@ -39,6 +42,13 @@ def seconds_per_sweep(session):
     sweeps = sum("sweep" in item.fixturenames for item in session.items)
     workers = getattr(session.config, "workerinput", {}).get("workercount", 1)
     return session.config.option.sweep_minutes * 60 * min(1, workers / sweeps)
+
+
+def pytest_collection_finish(session):
+    """Let the time limit of a sweep follow from its budget. The usual limit would end a long one as a failure."""
+    for item in session.items:
+        if "sweep" in item.fixturenames:
+            item.add_marker(pytest.mark.timeout(seconds_per_sweep(session) + MAX_SEED_SECONDS))
 
 
 @pytest.fixture

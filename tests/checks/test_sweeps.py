@@ -33,7 +33,7 @@ def run_pytest(tmp_path, monkeypatch):
     """Return a function that runs `SWEEPS` with some arguments, and returns the output."""
     (tmp_path / "test_small.py").write_text(SWEEPS)
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
-    command = [sys.executable, "-m", "pytest", "--disable-plugin-autoload", "-p", "tests.sweeps"]
+    command = [sys.executable, "-m", "pytest", "--disable-plugin-autoload", "-p", "timeout", "-p", "tests.sweeps"]
     return lambda *words: subprocess.run([*command, *words], cwd=tmp_path, capture_output=True, text=True).stdout
 
 
@@ -51,6 +51,12 @@ def test_sweep_ends_when_its_time_is_spent(run_pytest):
     """Each seed takes a minute on its clock. The output has the first seed and the number of runs."""
     output = run_pytest("-k", "minutes", "--sweep-minutes=7")
     assert f" runs from seed {sweeps.seed_of_source()} on: 7 " in output
+
+
+@pytest.mark.integration
+def test_sweep_may_outlast_the_time_limit_of_other_tests(run_pytest):
+    """It runs for 0.6 s."""
+    assert "1 passed" in run_pytest("-k", "failing and [c]", "--sweep-minutes=0.01", "--timeout=0.2")
 
 
 @pytest.mark.parametrize(("cases", "workers", "seconds"), [(1, 2, 600), (10, 1, 60), (10, 2, 120)])
