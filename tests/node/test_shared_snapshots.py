@@ -36,10 +36,12 @@ def stall(octopii_cluster):  # so that the snapshots end before the cluster stop
 
 @pytest.fixture
 def start(octopii_cluster):
-    """Return a function that starts a cluster, and returns its nodes with the leader last."""
+    """Return a function that starts a cluster, and returns its ready nodes with the leader last."""
 
     def start_nodes(call_timeout=600, **settings):
         cluster = octopii_cluster(Held, call_timeout=call_timeout, **settings)
+        # A node that has joined may still be catching up, and a snapshot would then keep it unready for that reason.
+        wait_until_ready(cluster.nodes.values())
         return sorted(cluster.nodes.values(), key=lambda node: node.is_leader)
 
     return start_nodes
@@ -50,7 +52,10 @@ def is_unready(node):
 
 
 def wait_until_ready(nodes):
-    wait_until(lambda: not any(node.status["not_ready"] for node in nodes))
+    def reasons():
+        return {node.id: node.status["not_ready"] for node in nodes}
+
+    wait_until(lambda: not any(reasons().values()), "the nodes are ready", detail=reasons)
 
 
 def test_shared_snapshot_leaves_the_nodes_ready(start, stall):
