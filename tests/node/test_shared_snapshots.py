@@ -87,7 +87,8 @@ def test_snapshot_that_not_all_of_several_voters_share_makes_a_node_unready(star
     """A load balancer has a better choice then, or none at all."""
     nodes = start(nodes=size)[:held]
     stall(*nodes)
-    assert all(map(is_unready, nodes))
+    # While the free voter pauses for an election timeout, it does not count, and the others are ready.
+    wait_until(lambda: all(map(is_unready, nodes)))
 
 
 def test_snapshot_after_those_of_the_others_makes_a_node_unready(start, stall):
