@@ -145,6 +145,8 @@ class NamespaceNetwork:
 
     async def close(self) -> None:
         with contextlib.suppress(OSError):
-            for namespace in self._namespaces.values():
+            for node_id, namespace in self._namespaces.items():
+                # Connections of a killed node can keep its namespace for minutes, and the next run needs this name.
+                _run("ip", "link", "del", self._port(node_id))
                 _run("ip", "netns", "del", namespace)
         _run("ip", "link", "del", self._bridge)
