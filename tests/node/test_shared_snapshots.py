@@ -82,13 +82,20 @@ def test_shared_snapshot_makes_the_nodes_unready_after_the_call_timeout(start, s
     wait_until(lambda: all(map(is_unready, nodes)))
 
 
-@pytest.mark.parametrize(("held", "size"), [(1, 3), (2, 3), (1, 1)])
-def test_snapshot_that_not_all_of_several_voters_share_makes_a_node_unready(start, stall, held, size):
+@pytest.mark.parametrize("size", [3, 1])
+def test_snapshot_of_one_voter_makes_it_unready(start, stall, size):
     """A load balancer has a better choice then, or none at all."""
-    nodes = start(nodes=size)[:held]
-    stall(*nodes)
+    node = start(nodes=size)[0]
+    stall(node)
+    assert is_unready(node)
+
+
+def test_snapshot_of_all_voters_but_one_makes_them_unready(start, stall):
+    """The free voter would answer sooner."""
+    *followers, _ = start()
+    stall(*followers)
     # While the free voter pauses for an election timeout, it does not count, and the others are ready.
-    wait_until(lambda: all(map(is_unready, nodes)))
+    wait_until(lambda: all(map(is_unready, followers)), seconds=5)
 
 
 def test_snapshot_after_those_of_the_others_makes_a_node_unready(start, stall):
