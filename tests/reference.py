@@ -125,7 +125,7 @@ def _with_subclasses(kinds: Sequence[type[OctopiiError]]) -> list[type[OctopiiEr
 
 def _error_table(kinds: Sequence[type[OctopiiError]]) -> str:
     rows = [("exception", "is a", "retryable", "meaning")]
-    for kind in kinds:
+    for kind in dict.fromkeys(kinds):  # one with two parents stands below the first
         bases = ", ".join(f"`{base.__name__}`" for base in kind.__bases__)
         meaning = " ".join((kind.__doc__ or "").split("\n\n")[0].split())  # the API has the further paragraphs
         rows.append((f"`{kind.__name__}`", bases, "yes" if kind.retryable else "no", meaning))

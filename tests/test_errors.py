@@ -48,7 +48,7 @@ def test_only_errors_that_pass_by_themselves_are_retryable():
     retryable = {name for name, kind in PUBLIC.items() if kind.retryable}
     assert retryable == {
         *("NotApplied", "NoLeader", "Overloaded", "ClusterPaused", "NodeUnavailable", "VersionNotActive"),
-        *("LockTimeout", "LockUnavailable"),
+        *("LockTimeout", "LockUnavailable", "OverloadTimeout"),
     }
     assert all(issubclass(PUBLIC[name], NotApplied) for name in retryable)
 

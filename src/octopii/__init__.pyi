@@ -78,6 +78,7 @@ from octopii.errors import OffsetTrimmedError as OffsetTrimmedError
 from octopii.errors import OpenedBeforeFork as OpenedBeforeFork
 from octopii.errors import OutcomeUnknown as OutcomeUnknown
 from octopii.errors import Overloaded as Overloaded
+from octopii.errors import OverloadTimeout as OverloadTimeout
 from octopii.errors import PermissionDenied as PermissionDenied
 from octopii.errors import QueryNotSupported as QueryNotSupported
 from octopii.errors import QueueEmpty as QueueEmpty

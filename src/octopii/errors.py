@@ -211,6 +211,17 @@ class CallTimeout(OutcomeUnknown, TimeoutError):
     """The call's timeout passed before a reply arrived."""
 
 
+class OverloadTimeout(Overloaded, CallTimeout):
+    """Calls arrive faster than the state machine runs them, and this one was refused. Repeat it after a pause.
+
+    It was not applied. It is also a `CallTimeout`, so that handlers of timeouts catch it: catch `NotApplied` before
+    `OutcomeUnknown` to tell the two apart. `limit` is "timeout".
+    """
+
+    def __init__(self, message: str) -> None:
+        super().__init__(message, limit="timeout")
+
+
 class ConnectionLost(OutcomeUnknown):
     """The connection broke after the call was sent and before its reply arrived."""
 

@@ -144,6 +144,7 @@ REPLIES: list[requests.Reply] = [
     requests.SubscriptionEnded(5, FAILURE),
     requests.JobsReply(23, b"claimed"),
     requests.WitnessList(24, 1, 7, 1, {2: b"i" * 8}, ["b:5001"]),
+    requests.Throttled(25),
 ]
 PEER_MESSAGES: list[peer_messages.PeerMessage] = [
     peer_messages.ForwardedProposals(1, ITEMS),

@@ -30,6 +30,7 @@ from octopii import (
     OctopiiError,
     OutcomeUnknown,
     Overloaded,
+    OverloadTimeout,
     Rejected,
     ResultNotKept,
     ShuttingDown,
@@ -60,8 +61,8 @@ _STATUSES: tuple[tuple[type[OctopiiError], HTTPStatus], ...] = (
 )
 """Status for each group of exceptions; the first match counts."""
 
-_REASONS = (ClusterHalted, ClusterPaused, NodeHalted, NodeUnavailable)
-"""For these, `error` names the base class, because programs written for release 1.1 compare it with that name."""
+_REASONS = (ClusterHalted, ClusterPaused, NodeHalted, NodeUnavailable, OverloadTimeout)
+"""For these, `error` names the last base class, because programs written for earlier releases expect that name."""
 
 
 class Problem(Exception):
@@ -114,9 +115,11 @@ def problem_from_error(error: OctopiiError) -> Problem:
         name = error.encoded_error[0].removeprefix("octopii.errors.")  # see typed/calls/unlisted_errors.py
     problem = Problem(status, str(error) or name, outcome=outcome, error=name)
     if type(error) in _REASONS:
-        problem.members.update(error=type(error).__bases__[0].__name__, reason=name)
+        problem.members.update(error=type(error).__bases__[-1].__name__, reason=name)
     problem.retryable = error.retryable or type(error) is ShuttingDown  # the address outlasts the node that has stopped
-    if wait is not None or (isinstance(error, Overloaded) and error.limit == "max_idempotency_keys"):
+    if isinstance(error, OverloadTimeout):
+        problem.retry_after = RETRY_AFTER_SECONDS
+    elif wait is not None or (isinstance(error, Overloaded) and error.limit == "max_idempotency_keys"):
         problem.retry_after = wait  # it may be hours, and is not known before cluster version 3
     return problem
 

@@ -19,6 +19,7 @@ from octopii.errors import (
     OctopiiError,
     OutcomeUnknown,
     Overloaded,
+    OverloadTimeout,
     PermissionDenied,
     QueryNotSupported,
     RefusedError,
@@ -31,7 +32,7 @@ from octopii.errors import (
     WrongCluster,
 )
 from octopii.wire.entries import truncate_text
-from octopii.wire.requests import HALTED, MEMORY_FULL, PAUSED, Failure, FailureKind
+from octopii.wire.requests import HALTED, MEMORY_FULL, PAUSED, TIMEOUT, Failure, FailureKind
 
 _KIND_BY_ERROR: dict[type[OctopiiError], FailureKind] = {
     NoCluster: FailureKind.NO_CLUSTER,
@@ -111,6 +112,8 @@ def error_from_failure(failure: Failure) -> OctopiiError:
         return MemoryFull(text, has_cleanup=failure.size > 0)
     if kind is FailureKind.OVERLOADED and failure.detail == PAUSED:
         return ClusterPaused(text)
+    if kind is FailureKind.OVERLOADED and failure.detail == TIMEOUT:
+        return OverloadTimeout(text)
     if kind is FailureKind.SHUTTING_DOWN:
         return NodeHalted(text) if failure.detail == HALTED else NodeUnavailable(text)
     if kind is FailureKind.NOT_APPLIED and failure.detail == HALTED:

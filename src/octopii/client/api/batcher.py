@@ -57,7 +57,16 @@ OnResult = Callable[[int, Callable[[object], None]], None]
 class Batcher:
     """Turns waiting commands into calls. `push` is for any thread; other methods say so if they are."""
 
-    def __init__(self, *, max_batch_commands: int, max_batch_bytes: int, max_pending: int) -> None:
+    def __init__(
+        self,
+        *,
+        max_batch_commands: int,
+        max_batch_bytes: int,
+        max_pending: int,
+        batch_calls: Callable[[bool], int] = lambda _are_queries: sys.maxsize,
+    ) -> None:
+        """`batch_calls` limits a batch by its cost; see `ClientProtocol.batch_calls`."""
+        self._batch_calls = batch_calls
         self.inbox: Final[list[Any]] = []
         """The fields of the waiting commands, in one row. A slice gives one field of all of them, without a loop."""
         self._taking = threading.Lock()
@@ -116,7 +125,7 @@ class Batcher:
             timeouts, sinks = taken[_TIMEOUTS], taken[_SINKS]
             commands, waiters = taken[_COMMANDS], taken[_WAITERS]
             start = 0
-            for end in self._batch_boundaries(kinds, timeouts, sinks, commands):
+            for end in self._cut_by_cost(self._batch_boundaries(kinds, timeouts, sinks, commands), kinds):
                 batch = _Batch(sinks[start], commands[start:end], waiters[start:end])
                 try:
                     self._begin(protocol, batch, kinds[start], now + timeouts[start], expect)
@@ -148,6 +157,17 @@ class Batcher:
                 cuts.append(at)
                 size, batch_key = len(command), (kinds[at], timeouts[at], sinks[at])
         return [*cuts, len(commands)]
+
+    def _cut_by_cost(self, ends: list[int], kinds: Sequence[CallKind]) -> list[int]:
+        """Add boundaries within the batches that would occupy the user's state machine for too long."""
+        cuts = [0]
+        for end in ends:
+            kind = kinds[end - 1]
+            if not (isinstance(kind, StoreRead) or (isinstance(kind, MinVersion) and kind.for_store)):
+                calls = self._batch_calls(isinstance(kind, Consistency))
+                cuts += range(cuts[-1] + calls, end, calls)
+            cuts.append(end)
+        return cuts[1:]
 
     def _begin(
         self, protocol: ClientProtocol, batch: "_Batch", kind: CallKind, deadline: float, expect: OnResult

@@ -3,6 +3,7 @@
 import math
 import random
 
+from octopii.client.core.batch_size import BatchSize
 from octopii.client.core.inflight import InflightRequests
 from octopii.client.core.limits import ClientLimits
 from octopii.client.core.pending_calls import PendingCalls
@@ -19,6 +20,9 @@ from octopii.wire.requests import (
 
 NONCE_BYTES = 16
 
+DEADLINE_SPREAD_SECONDS = 0.05
+"""By how much the deadlines in a batch may differ. A busy node refuses all of its calls at once."""
+
 
 class BatchBuilder:
     """Takes the proposals that wait, and submits them as batches of the current session."""
@@ -30,6 +34,9 @@ class BatchBuilder:
         self._rng = rng
         self._calls = calls
         self._inflight = inflight
+        self.node_throttles: bool = True
+        """False for a node before 1.6. It reads only a few requests, so small batches would hold up keep-alives."""
+        self.size: BatchSize = BatchSize()
         self.session: ClientSession | None = None
         self._pending_session: PendingSessionOpen | None = None
 
@@ -37,6 +44,8 @@ class BatchBuilder:
         """Group waiting calls into batches as far as the window allows, or open a session first."""
         if not self._calls.waiting:
             return
+        if self._calls.is_shuffled:
+            self._calls.restore_order()
         session = self.session
         if session is not None and not session.open_batches and now - session.last_used > session.ttl / 2:
             self.session = session = None  # idle for long: it may have expired by the time the call arrives
@@ -47,8 +56,20 @@ class BatchBuilder:
             if not self._pending_session.request_id:
                 self._inflight.submit(self._pending_session)
             return
+        if self._inflight.throttled_at and self.would_overtake:
+            return
         while self._calls.waiting and (calls := self._take_calls(session)):
-            self._inflight.submit(session.create_batch(calls))
+            batch = session.create_batch(calls)
+            batch.batch_size = None if batch.for_store else self.size
+            self._inflight.submit(batch)
+
+    @property
+    def would_overtake(self) -> bool:
+        """Whether earlier commands are still throttled at a node that the client has left."""
+        address = self._inflight.throttled_at
+        if self.session is None or address == self._inflight.endpoints.current:
+            return False
+        return any(batch.request_id and batch.address == address for batch in self.session.open_batches.values())
 
     def _take_calls(self, session: ClientSession) -> list[PendingCall]:
         """Take the calls of the next batch from the queue; returns none while the window is full."""
@@ -73,6 +94,10 @@ class BatchBuilder:
                 or call.for_store is not calls[0].for_store
             ):
                 break
+            if calls and not call.for_store and self.node_throttles:
+                spread = abs(call.deadline - calls[0].deadline)
+                if count > self.size.calls or spread > DEADLINE_SPREAD_SECONDS:
+                    break
             if calls and (count > limits.max_batch_commands or size > limits.max_batch_bytes):
                 break
             if (calls or session.open_batches) and not session.has_room(count, size):

@@ -20,7 +20,7 @@ import msgspec
 from octopii.client.core.endpoints import MAX_DISCOVERED_ADDRESSES, ConnectionAction, EndpointSelector
 from octopii.client.core.limits import ConnectionSettings
 from octopii.client.core.pins import Pin, PinnedQuery
-from octopii.client.core.session import PendingSend, too_large, too_new
+from octopii.client.core.session import PendingBatch, PendingSend, too_large, too_new
 from octopii.client.core.subscriptions import ACKNOWLEDGE_BYTES, OutageWarning, PendingSubscription, PendingWatch
 from octopii.errors import RefusedError
 from octopii.typed.call_marks import plain_calls
@@ -39,6 +39,7 @@ from octopii.wire.requests import (
     Reply,
     Request,
     SubscriptionEnded,
+    Throttled,
 )
 from octopii.wire.subscriptions import (
     AcknowledgeEvents,
@@ -49,7 +50,7 @@ from octopii.wire.subscriptions import (
     Unsubscribe,
 )
 
-_Pushed: TypeAlias = LeaderHint | Event | SubscriptionEnded | MemberAddresses | SubscriptionsAlive
+_Pushed: TypeAlias = LeaderHint | Event | SubscriptionEnded | MemberAddresses | SubscriptionsAlive | Throttled
 _Results: TypeAlias = ProposeReply | QueryReply
 
 HEARTBEATS_OF_SILENCE = 4
@@ -104,13 +105,15 @@ class InflightRequests:
         """By request id, the subscriptions that a node serves."""
         self.overdue: Final[set[int]] = set()
         """The request ids of the queries that move as soon as the client uses another node."""
+        self.throttled_at: str = ""
+        """The address of the last node that has throttled commands."""
         self._outage = OutageWarning(warn)
         self._pins: WeakSet[Pin] = WeakSet()  # those whose connection is open
         self._next_request = 1
         self._silent_since: dict[str, float] = {}
         """By address: when the first request was sent since the last reply, even if its call has ended."""
         self._progress_at: dict[str, float] = {}
-        """By address: when a part of a request or of a reply, or the results of the oldest batch, have last arrived."""
+        """By address: when a part of a request or reply, a `Throttled`, or the oldest results have last arrived."""
         self._sends: dict[str, list[Request]] = {}
         self._settings: dict[str, SharedSettings] = {}  # by address, of the nodes that have announced them
 
@@ -204,6 +207,7 @@ class InflightRequests:
         pending.request_id = self.new_request_id()
         pending.address = address
         pending.sent_at = now
+        pending.is_alone = not self._outstanding
         self._outstanding[pending.request_id] = pending
         if self._silence_timeout != math.inf and pending.is_idempotent:  # others, such as a snapshot, may take any time
             self._silent_since.setdefault(address, now)
@@ -281,7 +285,7 @@ class InflightRequests:
             if address == self.endpoints.current and not isinstance(reply, Failure):
                 self.endpoints.unanswered_since = math.inf  # the node was only slower than its caller
             return None
-        if type(reply) is ProposeReply and next(iter(self._outstanding)) == reply.request_id:
+        if isinstance(reply, _Results) and reply.results and next(iter(self._outstanding)) == reply.request_id:
             self._progress_at[address] = now  # the later requests are not lost: they have waited behind this one
         del self._outstanding[reply.request_id]
         if isinstance(reply, _Results) and reply.more and pending.add_partial_results(reply.results):
@@ -311,6 +315,12 @@ class InflightRequests:
         """Handle what a node sends on its own."""
         if isinstance(reply, LeaderHint):
             self.endpoints.on_leader_hint(reply.leader, reply.address, now)
+        elif isinstance(reply, Throttled):
+            self._progress_at[address] = now
+            if pending := self._outstanding.get(reply.request_id):
+                self._silent_since[address] = now  # the node still owes its reply
+                if type(pending) is PendingBatch:
+                    self.throttled_at = address
         elif isinstance(reply, MemberAddresses):
             self.endpoints.members = reply.addresses[:MAX_DISCOVERED_ADDRESSES]
         elif isinstance(reply, SubscriptionsAlive):

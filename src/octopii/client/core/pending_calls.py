@@ -62,6 +62,8 @@ class PendingCalls:
         self.first_deadline: float = math.inf
         self.waiting: deque[PendingCall] = deque()
         """Proposals without sequence numbers."""
+        self.is_shuffled: bool = False
+        """Whether refused calls have returned to `waiting`, in any order."""
         self.paused: PausedCommands = PausedCommands()
         self.results: list[tuple[int, CallResult]] = []
         self.failed: list[FailedCall] = []
@@ -86,6 +88,11 @@ class PendingCalls:
         if deadline < self.first_deadline:
             self.first_deadline = deadline
         return call
+
+    def restore_order(self) -> None:
+        """Put the waiting proposals into the order in which they were made."""
+        self.waiting = deque(sorted(self.waiting, key=lambda call: call.id))
+        self.is_shuffled = False
 
     def resolve(self, call: PendingCall, result: CallResult) -> None:
         """End a call with its result, unless it has ended."""

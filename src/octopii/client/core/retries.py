@@ -14,6 +14,7 @@ try was lost. This table shows what each failure causes (`tests/wire/test_call_f
   SESSION_EXPIRED                 new numbers           raises it             -                -              stay
   OVERLOADED by cached results    new numbers           same numbers          -                -              wait
   OVERLOADED by a pause           new numbers, later    same numbers, later   -                -              stay
+  OVERLOADED by its timeout       raises it             CallTimeout           raises it        -              stay
   TOO_LARGE, several calls        new numbers, alone    same numbers          -                -              stay
   full, with clean-up calls       new numbers, alone    same numbers          -                -              stay
   OVERLOADED, TOO_LARGE,          raises it             same numbers          raises it        raises it      stay
@@ -55,6 +56,7 @@ from octopii.errors import (
     OctopiiError,
     OutcomeUnknown,
     Overloaded,
+    OverloadTimeout,
     RefusedError,
     Rejected,
 )
@@ -63,6 +65,7 @@ from octopii.wire.requests import (
     CACHED_RESULTS,
     HALTED,
     PAUSED,
+    TIMEOUT,
     Failure,
     FailureKind,
 )
@@ -183,6 +186,9 @@ class RetryPolicy:
             self._calls.paused.hold(
                 batch, failure, until=now + PAUSE_RETRY_SECONDS, is_waiting=self._calls.by_id.__contains__
             )
+        elif batch.uncertain and kind is FailureKind.OVERLOADED and failure.detail == TIMEOUT:
+            text = "timed out, because the cluster is overloaded; an earlier try of the call may have been applied"
+            self._fail_callers(batch, Failure(request_id=0, kind=FailureKind.CALL_TIMEOUT, text=text))
         elif batch.uncertain and kind in NOT_APPLIED_KINDS:
             self._inflight.endpoints.on_refusal(now, try_other_node=False)
             self.retry([batch])  # this try was not applied, but an earlier one may have been
@@ -201,7 +207,8 @@ class RetryPolicy:
             call.pending_send = None
             call.refusal = failure
             call.needs_own_batch = call.needs_own_batch or may_pass_alone(failure)
-        self._calls.waiting.extendleft(reversed(calls))
+        self._calls.waiting.extend(calls)
+        self._calls.is_shuffled = True
 
     def _fail_callers(self, pending: PendingSend, failure: Failure) -> None:
         """Fail all calls that wait for this reply, each with its own exception."""
@@ -225,6 +232,8 @@ class RetryPolicy:
                 text = "timed out before the query had returned"
             reasons = format_reasons(endpoints.unreachable) if endpoints.tried_all else ""
             return CallTimeout(f"{text}; no node is reachable now: {reasons}" if reasons else text)
+        if call.pending_send is None and self._batches.would_overtake:
+            return OverloadTimeout("the cluster is overloaded: this call has timed out behind earlier ones, unsent")
         refusal = call.refusal or self.last_refusal
         if refusal is not None and refusal.kind in NOT_APPLIED_KINDS:
             error = error_from_failure(refusal)

@@ -12,11 +12,12 @@ Otherwise a call could time out first, be reported as not applied, and then be a
 
 import math
 from collections.abc import Callable
-from operator import methodcaller
+from operator import attrgetter, methodcaller
 from typing import Protocol
 
 import msgspec
 
+from octopii.client.core.batch_size import BatchSize
 from octopii.typed.call_marks import plain_size
 from octopii.version import CONDITIONS_VERSION
 from octopii.wire.conditions import Conditions
@@ -63,6 +64,7 @@ class Waiter(Protocol):
 
 
 is_cancelled: Callable[[Waiter], bool] = methodcaller("cancelled")
+_DEADLINE = attrgetter("deadline")
 
 
 class PendingCall(msgspec.Struct, eq=False):
@@ -102,9 +104,13 @@ class PendingSend(msgspec.Struct, eq=False, kw_only=True):
     request_id: int = 0
     address: str = ""
     sent_at: float = 0.0
+    is_alone: bool = False
+    """Whether no other request was in flight when it was sent."""
     uncertain: bool = False
     partial_results: list[CommandResult] | None = None
     """Results received so far, if they need more than one reply."""
+    batch_size: BatchSize | None = None
+    """Learns from its results, if it has calls of the user's state machine."""
 
     @property
     def callers(self) -> list[PendingCall]:
@@ -210,7 +216,13 @@ class PendingRequest(PendingSend):
         if not isinstance(self.template, TimedRequest):
             return msgspec.structs.replace(self.template, request_id=self.request_id)
         seconds = min(max(self.call.deadline - self.sent_at, 1e-9), MAX_TIMEOUT_SECONDS)
-        return msgspec.structs.replace(self.template, request_id=self.request_id, timeout_ns=int(seconds * 1e9))
+        timeout_ns = int(seconds * 1e9)
+        if self.batch_size is None or (self.is_alone and self.batch_size.is_cheap and self.expected_results == 1):
+            return msgspec.structs.replace(self.template, request_id=self.request_id, timeout_ns=timeout_ns)
+        patience_ms = math.ceil(seconds * 1000)
+        return msgspec.structs.replace(
+            self.template, request_id=self.request_id, timeout_ns=timeout_ns, patience_ms=patience_ms
+        )
 
 
 class PendingBatch(PendingSend):
@@ -252,14 +264,20 @@ class PendingBatch(PendingSend):
         kind = StoreBatch if self.for_store else CommandBatch
         batch = kind(session=session.id, base_sequence=self.base_sequence, acked=session.acked, commands=self.commands)
         conditions = self.calls[0].conditions
+        patience_ms = 0
+        is_cheap = self.batch_size is None or (self.batch_size.is_cheap and len(self.commands) == 1)
+        if not (self.is_alone and is_cheap):
+            patience_ms = max(1, int(1000 * min(max(map(_DEADLINE, self.calls)) - self.sent_at, MAX_TIMEOUT_SECONDS)))
         if self.has_headers:
             conditions = conditions or Conditions()
-            return ProposeWithHeaders(self.request_id, batch, self.min_version, conditions, self._headers())
+            return ProposeWithHeaders(
+                self.request_id, batch, self.min_version, conditions, self._headers(), patience_ms=patience_ms
+            )
         if conditions is not None:
-            return ProposeConditional(self.request_id, batch, self.min_version, conditions)
+            return ProposeConditional(self.request_id, batch, self.min_version, conditions, patience_ms=patience_ms)
         if self.min_version > 1:
-            return ProposeMinVersion(self.request_id, batch, self.min_version)
-        return Propose(self.request_id, batch)
+            return ProposeMinVersion(self.request_id, batch, self.min_version, patience_ms=patience_ms)
+        return Propose(self.request_id, batch, patience_ms=patience_ms)
 
     def _headers(self) -> dict[int, bytes]:
         headers, position, previous = dict[int, bytes](), 0, b""

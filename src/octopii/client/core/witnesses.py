@@ -69,6 +69,7 @@ class WitnessCheck:
             consistency=query.consistency,
             commands=query.commands,
             timeout_ns=query.timeout_ns,
+            patience_ms=query.patience_ms,
             for_store=type(query) is StoreQuery,
             term=term,
             witnesses=self.seated,

@@ -11,10 +11,13 @@ from octopii.replica.calls.reads import QueryQueue
 from octopii.replica.calls.result_checks import ResultChecksCoordinator
 from octopii.replica.calls.shortage import Shortage
 from octopii.replica.calls.subscriptions import Subscriptions
+from octopii.replica.calls.throttle import Throttle
 from octopii.replica.calls.upgrades import ClusterUpgrades, UpgradeCoordinator
 from octopii.replica.calls.waiting_claims import WaitingClaims
+from octopii.replica.core.actions import Origin
 from octopii.replica.core.group import Core
-from octopii.wire import peer_messages
+from octopii.wire import peer_messages, requests
+from octopii.wire.entries import StoreBatch
 
 
 class CallGroup:
@@ -35,11 +38,27 @@ class CallGroup:
         self.conditional: Final = ConditionalProposals(node, self.upgrades, self.cluster_upgrades)
         self.queries: Final = QueryQueue(node, core.pipeline, numbers)
         self.subscriptions: Final = Subscriptions(node, core.health, core.pipeline, numbers)
+        self.throttle: Final = Throttle(node, core.pipeline, self.serve)
+
+    def serve(self, origin: Origin, request: requests.CallRequest, principal: str) -> None:
+        """Accept or refuse commands or queries that need not wait for the throttle."""
+        if isinstance(request, requests.Propose):  # the order of the branches only matters for speed
+            self.proposals.propose(origin, request)
+        elif isinstance(request, requests.Query):
+            self.queries.query(origin, request)
+        elif isinstance(request, requests.ProposeMinVersion):
+            batch = requests.Propose(request.request_id, request.batch)
+            upgrades = self.cluster_upgrades if isinstance(request.batch, StoreBatch) else self.upgrades
+            upgrades.propose(origin, batch, min_version=request.min_version)
+        else:
+            self.conditional.propose(origin, request, principal)
 
     def tick(self) -> None:
         """Retry and expire calls, and activate the versions that all members support."""
         self.proposals.tick()
         self.queries.tick()
+        if self.throttle.flows:
+            self.throttle.tick()
         if self.subscriptions.by_client:
             self.subscriptions.tick()
         if self.claims.by_worker or self.claims.forwarded.pending:

@@ -1,5 +1,6 @@
 """What a replica asks its driver to do. `replica.py` describes the order."""
 
+from collections.abc import Callable
 from typing import TypeAlias
 
 import msgspec
@@ -58,6 +59,8 @@ class ActionQueue:
         """When `release_entries` has to be called, in monotonic seconds; None if no entries are deferred."""
         self.is_group_complete: bool = False
         """Whether the deferred entries wait only for the end of a running sync."""
+        self.on_reply: Callable[[Origin, Reply], None] | None = None
+        """Sees each reply, whichever part makes it. `Throttle` sets this while it awaits any."""
 
     def send(self, peer: int, message: NodeMessage) -> None:
         """Queue a message for a peer. The order per peer is kept."""
@@ -65,6 +68,8 @@ class ActionQueue:
 
     def reply(self, origin: Origin, reply: Reply) -> None:
         """Queue a reply to the origin of a request."""
+        if self.on_reply is not None:
+            self.on_reply(origin, reply)
         if not isinstance(origin, PeerOrigin):
             self._actions.replies.append((origin, reply))
         elif isinstance(origin, RelayedOrigin):

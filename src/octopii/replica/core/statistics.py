@@ -125,6 +125,11 @@ class Statistics:
         self.applied_at: float = 0.0
         self.queried_at: float = 0.0
         """When the apply thread last finished entries, and when queries."""
+        self.committed_at: float = 0.0
+        """When the entries that were applied last had been committed."""
+        self.commit_seconds: float = 0.0
+        self.read_index_seconds: float = 0.0
+        """How long the last command of this node, and its last query, have waited for a majority."""
         self.longest_sync: float = 0.0
         self.longest_apply_stage: float = 0.0
         self.longest_apply: float = 0.0
@@ -140,6 +145,11 @@ class Statistics:
             "apply": self.apply,
             "sync": self.sync,
         }
+
+    @property
+    def quorum_seconds(self) -> float:
+        """How long a call is on its way to the apply thread."""
+        return max(self.commit_seconds, self.read_index_seconds)
 
     def on_soft_state(self, state: SoftState) -> None:
         """The leader, this node's role or the term has changed."""
@@ -167,7 +177,7 @@ class Statistics:
         self.applied_commands += commands
         self.applied_at = now
         while self._committed and self._committed[0][0] <= index:
-            committed_at = self._committed.popleft()[1]
+            committed_at = self.committed_at = self._committed.popleft()[1]
             self.apply.observe(now - committed_at)
             if now - committed_at > self.longest_apply_stage:
                 self.longest_apply_stage = now - committed_at

@@ -79,6 +79,7 @@ class Referral:
         refusal = node.leadership.failure(node.leadership.no_leader(self._reason), 0)
         self._calls.proposals.turn_away(leaves, node.leadership.failure(ConnectionLost(self._reason), 0))
         self._calls.queries.turn_away(leaves, refusal, includes_stale=self._meter.is_stuck_in_command)
+        self._calls.throttle.turn_away(leaves, refusal)
         self._calls.subscriptions.turn_away(leaves, refusal)
         for origin, (asked_at, _) in list(self._asked.items()):
             if node.connections.has_left(origin):

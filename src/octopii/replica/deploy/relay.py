@@ -141,9 +141,9 @@ class CallRelay:
 
 
 def _is_last(reply: Reply) -> bool:
-    return (
-        not reply.more if isinstance(reply, requests.ProposeReply | requests.QueryReply) else type(reply) is not Event
-    )
+    if isinstance(reply, requests.ProposeReply | requests.QueryReply):
+        return not reply.more
+    return not isinstance(reply, Event | requests.Throttled)
 
 
 class RelayedClients:

@@ -1,0 +1,384 @@
+"""Lets calls wait in front of the log while the state machine is busy, where they can still be refused.
+
+What is in the log has to be applied, even if its caller has left, and everything else waits behind it. So a node admits
+only a short backlog of work, by the measured cost of each client's calls. Further requests are *throttled*: they wait
+here until `overload.py` gives them their turn, or refuses them with `OverloadTimeout`.
+
+A *flow* is the commands of one connection, or its queries. A flow keeps its order. These requests are never throttled:
+
+    those without a `patience_ms`       Their deadline is unknown, or their client knows that they do no harm.
+    those for the built-in store        They are cheap. But a write stays behind the earlier commands of its flow.
+    what another member has forwarded   That member has admitted it.
+"""
+
+import heapq
+import math
+from collections import deque
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+
+from octopii.base.call_cost import CallCost
+from octopii.errors import Overloaded, OverloadTimeout
+from octopii.replica.calls.overload import Shedder, is_hopeless, rank, timeout_class
+from octopii.replica.core.actions import Origin
+from octopii.replica.core.apply_pipeline import ApplyPipeline
+from octopii.replica.core.local_node import LocalNode
+from octopii.replica.core.statistics import CallStatistics
+from octopii.wire.entries import StoreBatch
+from octopii.wire.requests import (
+    PAUSED,
+    CallRequest,
+    Consistency,
+    Failure,
+    FailureKind,
+    ProposeReply,
+    Query,
+    QueryReply,
+    Reply,
+    Throttled,
+)
+
+BACKLOG_SECONDS = 0.1
+"""Work that a node admits ahead. A job needs four entries in a row, and each waits for the backlogs of all members."""
+
+FIRST_WINDOW_CALLS = 32
+"""Calls that a new flow may have admitted at once. This limits the harm if their cost is far above the estimate."""
+
+WINDOW_GROWTH = 8
+"""Calls by which a full window grows for each result."""
+
+MARGIN_SECONDS = 0.2
+"""A refusal leaves this long before the deadline. A client that gets none cannot know that nothing was applied."""
+
+MARGIN_SHARE = 0.25
+"""The maximum of that margin, as a share of the timeout."""
+
+NOTICE_SECONDS = 0.4
+"""Seconds between two `Throttled` for a flow. A node's own calls are sent again after one second at the earliest."""
+
+MEMORY_SECONDS = 10.0
+"""The time constant of a flow's demand. A flow is forgotten after this long without a call, and so is a warning."""
+
+WARNING_SECONDS = 2.0
+"""A node warns if a call has been throttled for this long."""
+
+
+class Totals(msgspec.Struct, eq=False):
+    """The number and the bytes of all throttled commands, or of all throttled queries."""
+
+    statistics: CallStatistics
+    calls: int = 0
+    size: int = 0
+
+
+class Flow(msgspec.Struct, eq=False):
+    """The commands, or the queries, of one connection."""
+
+    origin: Origin
+    totals: Totals
+    cost: CallCost
+    used_at: float
+    """When a request has last arrived."""
+    served_at: float
+    recent_calls: float = 0.0
+    """The calls up to `used_at`. Each counts less as it ages."""
+    window: int = FIRST_WINDOW_CALLS
+    admitted_calls: int = 0
+    waiting: "deque[Ticket]" = msgspec.field(default_factory=deque)
+    next_notice: float = -math.inf
+
+    @property
+    def demand(self) -> float:
+        """The seconds of work in its recent calls. A guess does not count, so a new client is served soon."""
+        return self.recent_calls * self.cost.seconds if self.cost.weight else 0.0
+
+
+class Ticket(msgspec.Struct, eq=False):
+    """A request from its arrival until its first results."""
+
+    flow: Flow
+    request: CallRequest
+    principal: str
+    commands: list[bytes]
+    calls: int
+    """The calls of the user's state machine among `commands`: all or none."""
+    since: float
+    """When it arrived, and later when it was admitted."""
+    timeout: float
+    refuse_at: float = math.inf
+    seconds: float = 0.0
+    """Its part of the backlog, once it is admitted."""
+
+
+class Throttle:
+    """See the module's docstring. `serve` gets the requests whose wait is over. Call `review` at `next_wake`."""
+
+    def __init__(
+        self, node: LocalNode, pipeline: ApplyPipeline, serve: Callable[[Origin, CallRequest, str], None]
+    ) -> None:
+        self._node = node
+        self._pipeline = pipeline
+        self._serve = serve
+        self.flows: Final[dict[tuple[Origin, Totals], Flow]] = {}
+        self._throttled: dict[Flow, None] = {}  # the flows in which requests wait
+        self._admitted: dict[tuple[Origin, int], Ticket] = {}
+        self._interrupted: dict[Flow, Failure] = {}  # the flows whose client is going to send an earlier command again
+        self._shedders: dict[int, Shedder] = {}  # by class of timeout
+        self._backlog = 0.0
+        self._last_cost = 0.0  # the guess for a new flow
+        self._last_service = 0.0  # seconds from admission to results
+        self._next_refusal = math.inf
+        self._warns_until = -math.inf
+        self.commands: Final = Totals(node.statistics.commands)
+        self.queries: Final = Totals(node.statistics.queries)
+        self.next_wake: float | None = None
+
+    @property
+    def warning(self) -> str:
+        """What an operator has to know; empty without an overload."""
+        if self._node.clock.now > self._warns_until:
+            return ""
+        return f"{self._cause}; send fewer calls, or make them cheaper (see docs/capacity.md)"
+
+    @property
+    def _cause(self) -> str:
+        return f"node {self._node.config.node_id} is overloaded: calls arrive faster than the state machine runs them"
+
+    def count_requests(self, origin: Origin) -> int:
+        """Return how many requests of a client wait here and need not keep a driver from reading its keep-alives."""
+        flows = [self.flows.get((origin, totals)) for totals in (self.commands, self.queries)]
+        # Near the limits, it is better to let further requests wait in their connections than to refuse them.
+        return sum(len(flow.waiting) for flow in flows if flow and not self._reached_limit(flow, share=0.9))
+
+    # --- arrival ------------------------------------------------------------------------------------------------------
+
+    def take(self, origin: Origin, request: CallRequest, principal: str) -> bool:
+        """Throttle a request that has a `patience_ms`. Return False if it has to be served now."""
+        node, now = self._node, self._node.clock.now
+        if isinstance(request, Query):
+            if not node.leadership.leader and request.consistency is Consistency.STALE:
+                return False  # the backlog waits for a leader, but this query needs none
+            key = origin, self.queries
+            commands = request.commands
+            calls = len(commands)
+        else:
+            key = origin, self.commands
+            commands = request.batch.commands
+            calls = 0 if isinstance(request.batch, StoreBatch) else len(commands)
+        flow = self.flows.get(key)
+        if not (calls or (flow and flow.waiting)):
+            return False
+
+        if flow is None:
+            flow = self.flows[key] = Flow(*key, CallCost(self._last_cost), used_at=now, served_at=now)
+        flow.recent_calls = flow.recent_calls * math.exp((flow.used_at - now) / MEMORY_SECONDS) + calls
+        flow.used_at = now
+        ticket = Ticket(flow, request, principal, commands, calls, now, request.patience_ms / 1000)
+        if not self._throttled and flow.admitted_calls < flow.window and self._backlog < BACKLOG_SECONDS:
+            self._admit(ticket)
+            return False
+
+        # Each flow has room for one request, so that no other can keep it out.
+        if flow.waiting and (limit := self._reached_limit(flow)):
+            self._fail(ticket, node.leadership.failure(Overloaded(f"{self._cause} ({limit})", limit=limit), 0))
+        else:
+            self._enqueue(ticket)
+        return True
+
+    def _reached_limit(self, flow: Flow, share: float = 1.0) -> str:
+        config = self._node.config
+        if flow.totals.calls >= share * config.max_pending_calls:
+            return "max_pending_calls"
+        return "max_pending_bytes" if flow.totals.size >= share * config.max_pending_bytes else ""
+
+    def _enqueue(self, ticket: Ticket) -> None:
+        ticket.refuse_at = ticket.since + ticket.timeout - min(MARGIN_SECONDS, MARGIN_SHARE * ticket.timeout)
+        if ticket.refuse_at < self._next_refusal or not ticket.flow.waiting:
+            self._next_refusal = min(self._next_refusal, ticket.refuse_at)
+            self.next_wake = ticket.since
+        ticket.flow.waiting.append(ticket)
+        self._throttled[ticket.flow] = None
+        self._count(ticket, 1)
+
+    def _count(self, ticket: Ticket, sign: int) -> None:
+        ticket.flow.totals.calls += sign * len(ticket.commands)
+        ticket.flow.totals.size += sign * sum(map(len, ticket.commands))
+
+    # --- admission ----------------------------------------------------------------------------------------------------
+
+    def review(self) -> None:
+        """Admit the requests for which there is room, and refuse those whose time is up."""
+        node, now = self._node, self._node.clock.now
+        self._hand_back()
+        if now >= self._next_refusal:
+            for flow in self._throttled:
+                for ticket in self._remove(flow, lambda each: each.refuse_at <= now):
+                    self._expire(ticket)
+            earliest = min((each.refuse_at for flow in self._throttled for each in flow.waiting), default=math.inf)
+            self._next_refusal = max(earliest, now + MARGIN_SECONDS / 8)  # a search takes its time in a long queue
+        self._release()
+        self._hand_back()
+
+        self._throttled = {flow: None for flow in self._throttled if flow.waiting}
+        for flow in self._throttled:
+            if now >= flow.next_notice and not node.connections.is_full(flow.origin):
+                flow.next_notice = now + NOTICE_SECONDS
+                node.outbox.reply(flow.origin, Throttled(flow.waiting[0].request.request_id))
+        self.next_wake = self._next_refusal if self._throttled else None
+
+    def _release(self) -> None:
+        node, now = self._node, self._node.clock.now
+        flows = [flow for flow in self._throttled if flow.waiting]
+        mean_demand = sum(flow.demand for flow in flows) / (len(flows) or 1)
+
+        def place(number: int) -> tuple[tuple[bool, float], int]:
+            flow = flows[number]
+            deadline = flow.waiting[0].refuse_at
+            if self._shedders:  # otherwise a patient client would get no turn in a lasting overload
+                deadline = min(deadline, flow.served_at + node.config.call_timeout)
+            return rank(deadline, demand=flow.demand, mean_demand=mean_demand), number
+
+        # What is admitted at once ends at once. Two halves keep the state machine busy while one is replicated.
+        room = BACKLOG_SECONDS + 2 * node.statistics.quorum_seconds
+        limit = math.inf if node.availability.refusal else min(room, self._backlog + room / 2)
+        places = sorted(map(place, range(len(flows))))
+        while places and self._backlog < limit:
+            _, number = heapq.heappop(places)
+            flow = flows[number]
+            if flow.admitted_calls >= flow.window:
+                continue
+            ticket = flow.waiting.popleft()
+            self._count(ticket, -1)
+            # The last call shows what the other members have admitted, unless it has waited for a snapshot.
+            own = self._backlog + ticket.calls * flow.cost.seconds
+            expected = min(self._last_service, own * len(node.raft.conf_state.voters))
+            if is_hopeless(left=ticket.refuse_at - now, timeout=ticket.timeout, expected=expected):
+                self._expire(ticket)
+            else:
+                request = _after_wait(ticket.request, now - ticket.since)
+                self._admit(ticket)
+                self._serve(flow.origin, request, ticket.principal)
+            if flow.waiting:
+                heapq.heappush(places, place(number))
+
+    def _admit(self, ticket: Ticket) -> None:
+        flow = ticket.flow
+        # A faulty client may use one request id twice. Only one reply would then take its work off the backlog.
+        if self._admitted.setdefault((flow.origin, ticket.request.request_id), ticket) is ticket:
+            ticket.since = flow.served_at = self._node.clock.now
+            ticket.seconds = ticket.calls * flow.cost.seconds
+            flow.admitted_calls += ticket.calls
+            self._backlog += ticket.seconds
+            self._node.outbox.on_reply = self._on_reply
+
+    def _on_reply(self, origin: Origin, reply: Reply) -> None:
+        if isinstance(reply, (ProposeReply, QueryReply)):
+            ticket = self._finish(origin, reply.request_id) if reply.results else None
+            if ticket is not None and ticket.calls:
+                flow = ticket.flow
+                if flow.waiting and flow.window <= WINDOW_GROWTH * (flow.admitted_calls + ticket.calls):
+                    flow.window += WINDOW_GROWTH * ticket.calls
+                if reply.cost_us:
+                    flow.cost.add(len(reply.results), reply.cost_us)
+                self._last_cost = flow.cost.seconds
+                self._last_service = self._node.clock.now - ticket.since
+        elif type(reply) is Failure and (ticket := self._finish(origin, reply.request_id)):
+            is_repeated = reply.kind in (FailureKind.CONNECTION_LOST, FailureKind.NO_LEADER) or reply.detail == PAUSED
+            if is_repeated and ticket.flow.waiting:
+                self._interrupted[ticket.flow] = reply
+
+    def _finish(self, origin: Origin, request_id: int) -> Ticket | None:
+        ticket = self._admitted.pop((origin, request_id), None)
+        if ticket is not None:
+            ticket.flow.admitted_calls -= ticket.calls
+            self._backlog -= ticket.seconds
+            if not self._admitted:
+                self._node.outbox.on_reply = None
+            if self._throttled:
+                self.next_wake = self._node.clock.now
+        return ticket
+
+    # --- refusal ------------------------------------------------------------------------------------------------------
+
+    def tick(self) -> None:
+        """Shed load, and forget the clients that have left. Call this while there are `flows`."""
+        node, now = self._node, self._node.clock.now
+        if self._pipeline.running is None:
+            # These wait for something other than the state machine, and a lost forward gets no reply at all.
+            overdue = now - node.config.election_timeout - 2 * node.statistics.quorum_seconds
+            for request in [key for key, ticket in self._admitted.items() if ticket.since < overdue]:
+                self._finish(*request)
+        for key, flow in list(self.flows.items()):
+            if not flow.waiting:
+                if now > flow.served_at + MEMORY_SECONDS and not flow.admitted_calls:
+                    del self.flows[key]
+            elif node.connections.has_left(flow.origin):
+                self._remove(flow)
+            elif now > flow.waiting[0].since + WARNING_SECONDS and node.leadership.leader:
+                self._warns_until = now + MEMORY_SECONDS / 2
+        for number, shedder in list(self._shedders.items()):
+            if now >= shedder.next_look:
+                self._shed(shedder, number)
+            if not (shedder.rounds_left and self.flows):
+                del self._shedders[number]
+        if self._throttled:
+            self.next_wake = now
+
+    def _shed(self, shedder: Shedder, number: int) -> None:
+        waiting = (each for flow in self._throttled for each in flow.waiting)
+        tickets = [each for each in waiting if each.calls and timeout_class(each.timeout) == number]
+        work = ((each.since, each.calls * each.flow.cost.seconds) for each in tickets)
+        cutoff = shedder.look(work, sum(each.calls for each in tickets), self._node.clock.now)
+        old = {each for each in tickets if each.since < cutoff}
+        for flow in self._throttled:
+            for ticket in self._remove(flow, old.__contains__):
+                self._refuse(ticket)
+
+    def _expire(self, ticket: Ticket) -> None:
+        leadership = self._node.leadership
+        if not leadership.leader:
+            self._fail(ticket, leadership.failure(leadership.no_leader(), 0))
+            return
+        self._shedders.setdefault(timeout_class(ticket.timeout), Shedder(ticket.timeout, self._node.clock.now))
+        self._refuse(ticket)
+
+    def _refuse(self, ticket: Ticket) -> None:
+        self._warns_until = self._node.clock.now + MEMORY_SECONDS / 2
+        text = f"{self._cause}; repeat the call after a pause, or give it a longer timeout"
+        self._fail(ticket, self._node.leadership.failure(OverloadTimeout(text), 0))
+
+    def _hand_back(self) -> None:
+        """Let clients send their throttled calls again, so that these do not overtake one that has failed."""
+        while self._interrupted:
+            flow, failure = self._interrupted.popitem()
+            if failure.kind is FailureKind.CONNECTION_LOST:  # unlike that call, these are in no log
+                failure = msgspec.structs.replace(failure, kind=FailureKind.NO_LEADER)
+            for ticket in self._remove(flow):
+                self._fail(ticket, failure)
+
+    def turn_away(self, leaves: Callable[[Origin], bool], failure: Failure) -> None:
+        """Answer the throttled requests of the callers that leave with `failure`. Call this after `tick`."""
+        self._interrupted |= {flow: failure for flow in self._throttled if leaves(flow.origin)}
+
+    def _remove(self, flow: Flow, condition: Callable[[Ticket], bool] = bool) -> list[Ticket]:
+        """Remove the waiting requests of a flow that meet a condition, by default all."""
+        removed = [each for each in flow.waiting if condition(each)]
+        if removed:
+            flow.waiting = deque(each for each in flow.waiting if not condition(each))
+        for ticket in removed:
+            self._count(ticket, -1)
+        return removed
+
+    def _fail(self, ticket: Ticket, failure: Failure) -> None:
+        node, flow = self._node, ticket.flow
+        flow.totals.statistics.on_failure(failure.kind, len(ticket.commands))
+        node.outbox.reply(flow.origin, msgspec.structs.replace(failure, request_id=ticket.request.request_id))
+
+
+def _after_wait(request: CallRequest, waited: float) -> CallRequest:
+    """Return a request as it is served after a wait. A query has that much less time to run."""
+    if isinstance(request, Query):
+        return msgspec.structs.replace(request, timeout_ns=max(1, request.timeout_ns - int(waited * 1e9)))
+    return request
