@@ -49,6 +49,7 @@ ROWS = (
     "job_processes",
     "cluster_failover",
     "cluster_sick",
+    "cluster_overload",
     "cluster_idle",
     "receipts",
     "node_start",

@@ -1,9 +1,9 @@
-"""Draws rate and latency over the number of calls in flight."""
+"""Draws the plots of the manual."""
 
 import statistics
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 IMAGES = Path(__file__).resolve().parent.parent / "docs" / "images"
 
@@ -29,3 +29,26 @@ def draw(results: Mapping[str, Mapping[int, list[dict[str, Any]]]], name: str) -
     figure.savefig(path, metadata={"Date": None})
     pyplot.close(figure)
     return path
+
+
+class Point(NamedTuple):
+    """Calls per second that were begun, and that were answered in time."""
+
+    offered: float
+    goodput: float
+
+
+def draw_goodput(plots: Mapping[str, Mapping[str, list[Point]]], name: str) -> None:
+    """Write an SVG file with a plot for each title, and a line for each contestant."""
+    from matplotlib import pyplot, rcParams
+
+    rcParams["svg.hashsalt"] = name
+    figure, row = pyplot.subplots(1, len(plots), figsize=(10, 4), layout="constrained")
+    for axes, (title, lines) in zip(row, plots.items(), strict=True):
+        for contestant, points in lines.items():
+            axes.plot(*zip(*points, strict=True), marker="o", markersize=4, label=contestant)
+        axes.set(title=title, xlabel="offered calls per second", ylabel="answered in time, per second")
+        axes.grid(alpha=0.3)
+        axes.legend(fontsize=8)
+    figure.savefig(IMAGES / name, metadata={"Date": None})
+    pyplot.close(figure)

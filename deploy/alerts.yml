@@ -45,9 +45,16 @@ groups:
         annotations:
           summary: "Node {{ $labels.member }} is sick: it waits for its {{ $labels.waits_for }} far longer than the others."
           action: Check its host, or restart it. See "A node is sick" in docs/troubleshooting.md.
+      - alert: OctopiiOverloaded
+        expr: max by (job) (max_over_time(octopii_warning{warning="overloaded"}[1m])) == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: Calls arrive faster than the state machine runs them, so they wait or are refused.
+          action: Send fewer calls, or make them cheaper. See "Above the capacity" in docs/capacity.md.
       - alert: OctopiiWarning
         # Other rules cover the warnings that this one leaves out.
-        expr: octopii_warning{warning!~"sick|disks|memory|store|jobs|limit-.*"} == 1
+        expr: octopii_warning{warning!~"sick|overloaded|disks|memory|store|jobs|limit-.*"} == 1
         for: 5m
         labels: {severity: warning}
         annotations:

@@ -330,6 +330,8 @@ def _start(node: BlockingNode, config: Config, stop: _StopSignal) -> None:
     stop.interrupt = node._thread.request_stop  # a start may wait long for the state of another member
     try:
         node.start()
+        with contextlib.suppress(ShuttingDown):  # `_watch` reports a node that has failed already
+            node._thread.driver.local_client.keeps_order = False
     except OSError as error:
         _cannot_start(error, config)
     except ShuttingDown:

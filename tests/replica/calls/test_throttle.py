@@ -56,12 +56,13 @@ def test_spike_is_survived(case):
     loaded = LoadedCluster()
     call, clients = partial(CALLS[kind], loaded), CLIENTS[callers](loaded)
     reader, writer = loaded.client(), loaded.client()
-    loaded.offer(call, clients, CAPACITY / 2, len(clients) * 2 / CAPACITY)
-    loaded.world.run(len(clients) * 2 / CAPACITY)
+    calm = 2 + len(clients) * 2 / CAPACITY  # until the costs are known
+    writes = loaded.offer(partial(loaded.write, cost=COST / 10), [writer], 1, calm + 30)
+    loaded.offer(call, clients, CAPACITY / 2, calm)
+    loaded.world.run(calm)
 
     spike = loaded.offer(call, clients, factor * CAPACITY, 30)
     reads = loaded.offer(read_key, [reader], 1, 30)
-    writes = loaded.offer(partial(loaded.write, cost=COST / 10), [writer], 1, 30)
     loaded.offer(call, clients, CAPACITY / 2, TIMEOUT, after=30)
     later = loaded.offer(loaded.write, clients, CAPACITY / 2, 3, after=30 + TIMEOUT)
     loaded.world.run(44)

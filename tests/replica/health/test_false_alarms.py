@@ -8,6 +8,7 @@ import pytest
 from octopii.replica.apply.work import QueryWork, SnapshotWork
 from octopii.replica.core.availability import ApplyStall
 from octopii.sim.checks.backups import request_backup
+from octopii.wire.requests import Consistency, Query
 from tests.replica.clusters import Node
 from tests.replica.health.busy_clusters import LIMITS, BusyCluster, is_ready, move_away, starve
 from tests.replica.slow_clusters import slow_cluster
@@ -178,6 +179,30 @@ def test_snapshot_counts_as_shared_without_a_voter_that_cannot_serve(monkeypatch
     for node in (busy.first_leader, follower):
         node.replica.availability.stall = ApplyStall("", "is still taking a snapshot", "", seconds=3.0)
         assert node.replica.status.readiness.missing() == []
+
+
+def test_snapshot_counts_as_shared_with_a_voter_that_it_has_made_sick(monkeypatch):
+    """Of two voters that run, the one that begins last stays ready."""
+    busy = BusyCluster(pause=0.5)
+    dead, follower = busy.cluster.followers
+    dead.kill()
+    slow_down_work(monkeypatch, SnapshotWork, 9.0)
+    for node, seconds in ((follower, 5), (busy.first_leader, 3)):
+        node.enter(partial(node.replica.snapshots.snapshotter.request, "the test"))
+        busy.run(seconds)
+    assert follower.replica.availability.is_sick
+    busy.first_leader.replica.availability.stall = ApplyStall("", "is still taking a snapshot", "", seconds=3.0)
+    assert busy.first_leader.replica.status.readiness.missing() == []
+
+
+def test_queue_of_queries_that_moves_causes_no_election(monkeypatch):
+    """They have no patience, like those of old clients, so commands wait behind them for many seconds."""
+    busy = BusyCluster(pause=0.5)
+    slow_down_work(monkeypatch, QueryWork, 0.2)
+    for number in range(40):
+        busy.cluster.request(busy.first_leader, Query(number, Consistency.STALE, [b""]))
+    busy.run(10)
+    assert (busy.elections, busy.most_sick) == ([], 0)
 
 
 def test_stuck_leader_gives_way_soon_after_a_shared_snapshot(monkeypatch):

@@ -6,6 +6,7 @@ all of its timeout. That proves an overload, and from then on a `Shedder` keeps 
 
 import math
 from collections.abc import Iterable
+from typing import NamedTuple
 
 OCCASIONAL_SECONDS = 1.0
 """A client whose recent calls need more time of the state machine than this is not an occasional one."""
@@ -29,13 +30,22 @@ TIMEOUT_STEP = 1.25
 """Timeouts that differ by this factor are never shed together: an impatient caller proves nothing about an import."""
 
 
-def rank(deadline: float, *, demand: float, mean_demand: float) -> tuple[bool, float]:
-    """Return the place of a client's next call. `demand` is the work that the client has asked for lately, in seconds.
+class Demand(NamedTuple):
+    """The seconds of work in one call of a client, and in all of its recent calls."""
 
-    Occasional clients go first. Then the earliest deadline does, which meets all deadlines if any order can.
-    """
-    is_busy = demand > min(OCCASIONAL_SECONDS, mean_demand / 2)
-    return is_busy, deadline
+    per_call: float
+    recent: float
+
+
+def find_busy(demands: list[Demand]) -> list[bool]:
+    """Return for each waiting client whether it is busy. An occasional one needs little, and far less than the mean."""
+    per_call = sum(each.per_call for each in demands)
+    recent = sum(each.recent for each in demands)
+    factor = 2 * len(demands)
+    return [
+        each.recent > OCCASIONAL_SECONDS or (factor * each.recent > recent and factor * each.per_call > per_call)
+        for each in demands
+    ]
 
 
 def is_hopeless(*, left: float, timeout: float, expected: float) -> bool:

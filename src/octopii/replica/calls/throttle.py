@@ -14,15 +14,16 @@ A *flow* is the commands of one connection, or its queries. A flow keeps its ord
 import heapq
 import math
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from typing import Final
 
 import msgspec
 
 from octopii.base.call_cost import CallCost
 from octopii.errors import Overloaded, OverloadTimeout
-from octopii.replica.calls.overload import Shedder, is_hopeless, rank, timeout_class
-from octopii.replica.core.actions import Origin
+from octopii.program import peek_name
+from octopii.replica.calls.overload import Demand, Shedder, find_busy, is_hopeless, timeout_class
+from octopii.replica.core.actions import LOCAL, Origin
 from octopii.replica.core.apply_pipeline import ApplyPipeline
 from octopii.replica.core.local_node import LocalNode
 from octopii.replica.core.statistics import CallStatistics
@@ -89,11 +90,6 @@ class Flow(msgspec.Struct, eq=False):
     waiting: "deque[Ticket]" = msgspec.field(default_factory=deque)
     next_notice: float = -math.inf
 
-    @property
-    def demand(self) -> float:
-        """The seconds of work in its recent calls. A guess does not count, so a new client is served soon."""
-        return self.recent_calls * self.cost.seconds if self.cost.weight else 0.0
-
 
 class Ticket(msgspec.Struct, eq=False):
     """A request from its arrival until its first results."""
@@ -121,7 +117,7 @@ class Throttle:
         self._node = node
         self._pipeline = pipeline
         self._serve = serve
-        self.flows: Final[dict[tuple[Origin, Totals], Flow]] = {}
+        self.flows: Final[dict[tuple[Origin, Totals, Hashable], Flow]] = {}
         self._throttled: dict[Flow, None] = {}  # the flows in which requests wait
         self._admitted: dict[tuple[Origin, int], Ticket] = {}
         self._interrupted: dict[Flow, Failure] = {}  # the flows whose client is going to send an earlier command again
@@ -148,7 +144,7 @@ class Throttle:
 
     def count_requests(self, origin: Origin) -> int:
         """Return how many requests of a client wait here and need not keep a driver from reading its keep-alives."""
-        flows = [self.flows.get((origin, totals)) for totals in (self.commands, self.queries)]
+        flows = [self.flows.get((origin, totals, None)) for totals in (self.commands, self.queries)]
         # Near the limits, it is better to let further requests wait in their connections than to refuse them.
         return sum(len(flow.waiting) for flow in flows if flow and not self._reached_limit(flow, share=0.9))
 
@@ -160,22 +156,27 @@ class Throttle:
         if isinstance(request, Query):
             if not node.leadership.leader and request.consistency is Consistency.STALE:
                 return False  # the backlog waits for a leader, but this query needs none
-            key = origin, self.queries
+            totals = self.queries
             commands = request.commands
             calls = len(commands)
         else:
-            key = origin, self.commands
+            totals = self.commands
             commands = request.batch.commands
             calls = 0 if isinstance(request.batch, StoreBatch) else len(commands)
+        timeout = request.patience_ms / 1000
+        caller = None
+        if origin == LOCAL and calls and not node.connections.keeps_local_order():
+            caller = peek_name(commands[0]), timeout_class(timeout)  # nothing else tells HTTP clients apart
+        key = origin, totals, caller
         flow = self.flows.get(key)
         if not (calls or (flow and flow.waiting)):
             return False
 
         if flow is None:
-            flow = self.flows[key] = Flow(*key, CallCost(self._last_cost), used_at=now, served_at=now)
+            flow = self.flows[key] = Flow(origin, totals, CallCost(self._last_cost), used_at=now, served_at=now)
         flow.recent_calls = flow.recent_calls * math.exp((flow.used_at - now) / MEMORY_SECONDS) + calls
         flow.used_at = now
-        ticket = Ticket(flow, request, principal, commands, calls, now, request.patience_ms / 1000)
+        ticket = Ticket(flow, request, principal, commands, calls, now, timeout)
         if not self._throttled and flow.admitted_calls < flow.window and self._backlog < BACKLOG_SECONDS:
             self._admit(ticket)
             return False
@@ -231,21 +232,22 @@ class Throttle:
     def _release(self) -> None:
         node, now = self._node, self._node.clock.now
         flows = [flow for flow in self._throttled if flow.waiting]
-        mean_demand = sum(flow.demand for flow in flows) / (len(flows) or 1)
+        is_busy = find_busy([Demand(flow.cost.seconds, flow.recent_calls * flow.cost.seconds) for flow in flows])
 
-        def place(number: int) -> tuple[tuple[bool, float], int]:
+        def place(number: int) -> tuple[bool, float, int]:
+            """Occasional clients go first, and then the earliest deadline, which meets all if any order can."""
             flow = flows[number]
             deadline = flow.waiting[0].refuse_at
             if self._shedders:  # otherwise a patient client would get no turn in a lasting overload
                 deadline = min(deadline, flow.served_at + node.config.call_timeout)
-            return rank(deadline, demand=flow.demand, mean_demand=mean_demand), number
+            return is_busy[number], deadline, number
 
         # What is admitted at once ends at once. Two halves keep the state machine busy while one is replicated.
         room = BACKLOG_SECONDS + 2 * node.statistics.quorum_seconds
         limit = math.inf if node.availability.refusal else min(room, self._backlog + room / 2)
         places = sorted(map(place, range(len(flows))))
         while places and self._backlog < limit:
-            _, number = heapq.heappop(places)
+            number = heapq.heappop(places)[-1]
             flow = flows[number]
             if flow.admitted_calls >= flow.window:
                 continue

@@ -86,6 +86,8 @@ class Connections(msgspec.Struct, kw_only=True):
     """What an operator has to do about the node's certificate; empty if nothing."""
     clients: Callable[[], tuple[int, int]] = lambda: (0, 0)
     """The number of connected clients, and how many are admitted."""
+    keeps_local_order: Callable[[], bool] = lambda: True
+    """Whether the calls of this process may rely on their order."""
 
 
 class LocalNode(msgspec.Struct, frozen=True):

@@ -127,11 +127,12 @@ class PeerHealthTable:
     def shortest_wait(self, resource: Resource) -> float:
         """The shortest wait, in seconds, among the other voters that could serve a call; 0 if there is none."""
         fresh_since = self._node.clock.now - self._node.config.election_timeout
-        reports = [
-            self.waits_ms(peer) or {}
-            for peer in self.other_voters
-            if self.is_serving(peer) and not self.is_sick(peer) and self._peers[peer].heard_at > fresh_since
+        serving = [
+            peer for peer in self.other_voters if self.is_serving(peer) and self._peers[peer].heard_at > fresh_since
         ]
+        # The only other voter may be sick just because it has begun the same snapshot earlier.
+        best = [peer for peer in serving if not self.is_sick(peer)] or serving
+        reports = [self.waits_ms(peer) or {} for peer in best]
         return min((waits.get(resource, 0) for waits in reports), default=0) / 1000
 
     def lags(self, peer: int) -> bool:
