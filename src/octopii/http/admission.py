@@ -7,7 +7,7 @@ have room of their own; `results.py` says when they take it.
 
 import asyncio
 import time
-from collections import OrderedDict
+from collections import OrderedDict, defaultdict
 from collections.abc import Callable
 from functools import partial
 from itertools import islice
@@ -17,6 +17,12 @@ from octopii.http.problems import Problem
 
 MAX_CALLS = 256
 """Maximum number of calls in progress. Their results are in memory."""
+
+MAX_METHOD_CALLS = 192
+"""The same for the calls of one method with one timeout, so that an overloaded method leaves turns for the rest."""
+
+KEPT_SECONDS = 1.0
+"""When the node refuses a call for its wait, those that have waited for longer behind it are refused too."""
 
 MAX_BODY_BYTES = 2 << 20
 """Maximum size of a request's body: room for a command of `max_command_bytes`, whose JSON may be longer."""
@@ -130,13 +136,14 @@ class Admission:
 
     def __init__(self) -> None:
         self._turns = Quota(MAX_CALLS)
+        self._method_turns = defaultdict[tuple[str, int], Quota](partial(Quota, MAX_METHOD_CALLS))
         self._room = Quota(MAX_BODIES_BYTES)
         self._responses = Quota(MAX_RESPONSES_BYTES)
 
     @property
     def is_crowded(self) -> bool:
         """Whether calls wait for a turn."""
-        return bool(self._turns.waiting)
+        return any(turns.waiting for turns in (self._turns, *self._method_turns.values()))
 
     @property
     def is_short_of_room(self) -> bool:
@@ -150,9 +157,10 @@ class Admission:
         """
 
         def give_up_turn() -> None:
-            if self._turns.give_back in request.on_end:
-                request.on_end.remove(self._turns.give_back)
-                self._turns.give_back()
+            for turns in (self._turns, *self._method_turns.values()):
+                if turns.give_back in request.on_end:
+                    request.on_end.remove(turns.give_back)
+                    turns.give_back()
 
         room = Room(self._responses, give_up_turn)
         request.on_end.append(room.resize)
@@ -160,15 +168,22 @@ class Admission:
 
     def refuse_oldest(self, before: float, count: int) -> None:
         """Refuse up to `count` calls that wait for a turn, and as many that wait for room, since before a time."""
-        self._turns.refuse_oldest(before, count)
-        self._room.refuse_oldest(before, count)
-        self._responses.refuse_oldest(before, count)
+        for quota in (self._turns, self._room, self._responses, *self._method_turns.values()):
+            quota.refuse_oldest(before, count)
 
-    async def admit(self, request: Request, timeout: float) -> tuple[bytes, float]:
+    def shed(self, method: str, timeout: float) -> None:
+        """The node has refused such a call. Shorten the queue behind it, which would outlast the overload."""
+        self._method_turns[method, int(timeout)].refuse_oldest(time.monotonic() - KEPT_SECONDS, MAX_METHOD_CALLS)
+
+    async def admit(self, request: Request, timeout: float, method: str = "") -> tuple[bytes, float]:
         """Wait for the body and for a turn. Return the body and what is left of the timeout; raises `Problem`."""
         body, turns = request.body, self._turns
+        method_turns = self._method_turns[method, int(timeout)] if method else None
         if body is None:
             body, timeout = await self._read_body(request, timeout)
+        if method_turns is not None:
+            timeout = await method_turns.take(1, timeout)
+            request.on_end.append(method_turns.give_back)
         if turns.free:  # then nobody waits
             turns.free -= 1
         else:

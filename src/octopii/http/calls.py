@@ -23,7 +23,7 @@ from typing import Any, Final, Literal
 
 import msgspec
 
-from octopii import CommandError, Method, OctopiiError, OctopiiNode, ResultNotKept, ShuttingDown
+from octopii import CommandError, Method, OctopiiError, OctopiiNode, OverloadTimeout, ResultNotKept, ShuttingDown
 from octopii.http.admission import Admission
 from octopii.http.messages import Request, Response, json_response
 from octopii.http.origins import check_origin
@@ -180,7 +180,8 @@ class CallEndpoints:
         options = msgspec.structs.asdict(url_options(found.options, request))
         if request.headers.get("content-type", "").partition(";")[0].strip().lower() != "application/json":
             raise Problem(415, "send the arguments as a JSON object, with Content-Type: application/json")
-        body, timeout = await self._admission.admit(request, options.pop("timeout"))
+        whole_timeout = options.pop("timeout")
+        body, timeout = await self._admission.admit(request, whole_timeout, request.name)
         try:
             given = found.decode(body)
         except Problem as problem:
@@ -197,6 +198,10 @@ class CallEndpoints:
                 result = await self._call(found, method, given)
             except TypeError as error:  # before anything was sent
                 raise Problem(422, str(error)) from None
+            except Problem as problem:
+                if problem.members.get("reason") == OverloadTimeout.__name__:
+                    self._admission.shed(request.name, whole_timeout)
+                raise
             return json_response(found.output.dump(result))
 
         source = found.sources[options.get("consistency") == "stale"]

@@ -6,7 +6,7 @@ import pytest
 
 from octopii import CallTimeout, NoLeader, Overloaded, OverloadTimeout
 from octopii.replica.calls.throttle import Throttle
-from octopii.store.messages import GetKey, encode
+from octopii.store.messages import EndLeases, GetKey, encode
 from octopii.wire.entries import CommandBatch
 from octopii.wire.requests import Consistency, PauseRequest, Propose, ProposeReply, TransferLeader
 from tests.replica.calls.loaded_clusters import CAPACITY, CHEAP, COST, TIMEOUT, LoadedCluster, failures, seconds
@@ -165,6 +165,40 @@ def test_import_gets_turns_in_a_lasting_overload():
     assert sum(call.ended_at > loaded.world.now - 15 for call in rows) >= 3
 
 
+def test_clients_whose_cheap_calls_turn_costly_recover():
+    """Their first costly calls pass the throttle, and get no results in time from which they could learn."""
+    loaded = LoadedCluster()
+    calls = []
+
+    def write_again(client):
+        calls.append(loaded.write(client, 0.1, timeout=2))
+        calls[-1].on_end = lambda _: write_again(client)
+
+    for client in [loaded.client() for _ in range(60)]:
+        write_again(client)
+    loaded.world.run(14)
+    assert sum(call.ended_at > loaded.world.now - 4 for call in calls if call.result) > 0.9 * 40
+
+
+def test_throttled_client_sends_its_commands_in_batches():
+    loaded = LoadedCluster()
+    client = loaded.client()
+    calls = loaded.offer(partial(loaded.write, cost=0.004), [client], 500, 2)
+    loaded.world.run(5)
+    assert all(call.result for call in calls)
+    assert sum(loaded.leader.replica.statistics.commands.seconds.report()["counts"]) < len(calls) / 2
+
+
+def test_slow_commit_does_not_widen_a_later_backlog():
+    loaded = LoadedCluster()
+    client, other = loaded.client(), loaded.client()
+    loaded.leader.replica.statistics.commit_seconds = 3.0
+    loaded.offer(loaded.read, [client], 3 * CAPACITY, 3)
+    reads = loaded.offer(read_key, [other], 1, 5)
+    loaded.world.run(10)
+    assert max(map(seconds, reads)) < 0.5
+
+
 # --- needless refusals ------------------------------------------------------------------------------------------------
 
 
@@ -202,6 +236,28 @@ def test_burst_that_fits_its_timeout_succeeds_in_order(event):
     assert not failures(burst)
     assert is_in_order(burst)
     loaded.check()
+
+
+def test_burst_soon_after_an_overload_succeeds():
+    loaded = LoadedCluster()
+    client = loaded.client()
+    first = [loaded.write(client) for _ in range(260)]
+    second = loaded.offer(loaded.write, [client], 4 * CAPACITY, 1, after=11.5)
+    loaded.world.run(17)
+    assert failures(first)
+    assert all(call.result for call in second)
+
+
+@pytest.mark.parametrize("event", ["nothing", "pause"])
+def test_write_to_the_store_stays_behind_earlier_commands(event):
+    loaded = LoadedCluster()
+    client = loaded.client()
+    burst = [loaded.write(client) for _ in range(100)]
+    release = client.propose(encode(EndLeases([1])), for_store=True)
+    loaded.world.at(1.5, partial(EVENTS[event], loaded))
+    loaded.cluster.wait(*burst, release)
+    assert not failures([*burst, release])
+    assert release.ended_at >= burst[-1].ended_at
 
 
 def test_cheap_calls_behind_one_long_command_succeed():
@@ -307,6 +363,16 @@ def test_throttle_refuses_at_its_limits(limit, value):
     calls = [client.query(command=query) for _ in range(150)]
     loaded.cluster.wait(*calls)
     assert {(type(error), error.limit) for error in failures(calls)} == {(Overloaded, limit)}
+
+
+def test_empty_batches_count_for_the_limit():
+    loaded = LoadedCluster(max_pending_calls=50)
+    replies = []
+    loaded.leader.reply_to["client"] = replies.append
+    for number, commands in enumerate([[b"x"] * 40, [b"y"], *[[]] * 60]):
+        batch = CommandBatch(session=1, base_sequence=40 * number, acked=0, commands=commands)
+        loaded.leader.take_request("client", Propose(number, batch, patience_ms=10_000))
+    assert replies[-1].detail == "max_pending_calls"
 
 
 def test_warning_lasts_as_long_as_the_overload():

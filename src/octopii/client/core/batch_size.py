@@ -21,6 +21,12 @@ class BatchSize:
         self.is_cheap: bool = False
         """Whether the calls cannot overload a node as long as the client makes one at a time."""
 
+    def on_timeout(self) -> None:
+        """Begin again with single calls. If the estimate is far too low, no results ever come in time to correct it."""
+        self._cost = CallCost()
+        self.calls = 1
+        self.is_cheap = False
+
     def on_results(self, calls: int, microseconds: int) -> None:
         """Learn from a batch for which the state machine has run this long."""
         self._cost.add(calls, microseconds)

@@ -15,6 +15,7 @@ from octopii.client.core.session import (
 )
 from octopii.wire.entries import HEADERS_OVERHEAD_BYTES, MAX_BATCH_HEADER_BYTES
 from octopii.wire.requests import (
+    PAUSED,
     OpenSessionReply,
 )
 
@@ -22,6 +23,10 @@ NONCE_BYTES = 16
 
 DEADLINE_SPREAD_SECONDS = 0.05
 """By how much the deadlines in a batch may differ. A busy node refuses all of its calls at once."""
+
+LINGER_SECONDS = 0.04
+"""Seconds for which commands are collected behind earlier ones that are throttled. They would wait anyway, and each
+request takes time that the state machine needs."""
 
 
 class BatchBuilder:
@@ -36,6 +41,8 @@ class BatchBuilder:
         self._inflight = inflight
         self.node_throttles: bool = True
         """False for a node before 1.6. It reads only a few requests, so small batches would hold up keep-alives."""
+        self.next_wake: float = math.inf
+        """The end of `LINGER_SECONDS`; infinite if no commands are being collected."""
         self.size: BatchSize = BatchSize()
         self.session: ClientSession | None = None
         self._pending_session: PendingSessionOpen | None = None
@@ -58,10 +65,20 @@ class BatchBuilder:
             return
         if self._inflight.throttled_at and self.would_overtake:
             return
+        if now < self._inflight.throttled_until and self._lingers(session, now):
+            return
+        self.next_wake = math.inf
         while self._calls.waiting and (calls := self._take_calls(session)):
             batch = session.create_batch(calls)
             batch.batch_size = None if batch.for_store else self.size
             self._inflight.submit(batch)
+
+    def _lingers(self, session: ClientSession, now: float) -> bool:
+        oldest = next(iter(session.open_batches.values()), None)
+        if oldest is None or now < oldest.sent_at + 5 * LINGER_SECONDS:  # so short a queue might run empty meanwhile
+            return False
+        self.next_wake = min(self.next_wake, now + LINGER_SECONDS)
+        return now < self.next_wake
 
     @property
     def would_overtake(self) -> bool:
@@ -81,6 +98,13 @@ class BatchBuilder:
             if call.waiters and any(map(is_cancelled, call.waiters)) and not self._drop_cancelled(call):
                 self._calls.resolve(waiting.popleft(), [])
                 continue
+            if call.for_store and call.refusal is not None and call.refusal.detail == PAUSED:
+                # It was throttled behind commands when a pause began. Sent along with them, it alone would pass.
+                if self._calls.paused.calls or self._calls.paused.batches:
+                    self._calls.paused.add(waiting.popleft())
+                    continue
+                if calls or any(not batch.for_store for batch in session.open_batches.values()):
+                    break
             count += len(call.commands)
             size += call.size
             if call.headers:

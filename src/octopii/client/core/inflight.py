@@ -56,6 +56,9 @@ _Results: TypeAlias = ProposeReply | QueryReply
 HEARTBEATS_OF_SILENCE = 4
 """Heartbeat intervals that a node may at least be silent. With long intervals, it seldom sends signs of life."""
 
+THROTTLED_SECONDS = 0.6
+"""A node that goes on throttling commands says so again within this time."""
+
 FIRST_ADOPTED_ID = 1 << 62
 """Request ids from here on belong to queries on a spare connection. No client sends so many other requests."""
 
@@ -107,6 +110,7 @@ class InflightRequests:
         """The request ids of the queries that move as soon as the client uses another node."""
         self.throttled_at: str = ""
         """The address of the last node that has throttled commands."""
+        self.throttled_until: float = -math.inf
         self._outage = OutageWarning(warn)
         self._pins: WeakSet[Pin] = WeakSet()  # those whose connection is open
         self._next_request = 1
@@ -321,6 +325,7 @@ class InflightRequests:
                 self._silent_since[address] = now  # the node still owes its reply
                 if type(pending) is PendingBatch:
                     self.throttled_at = address
+                    self.throttled_until = now + THROTTLED_SECONDS
         elif isinstance(reply, MemberAddresses):
             self.endpoints.members = reply.addresses[:MAX_DISCOVERED_ADDRESSES]
         elif isinstance(reply, SubscriptionsAlive):

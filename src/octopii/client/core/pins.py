@@ -4,8 +4,9 @@ Usually the client closes the connection to a node that it has switched away fro
 `Pin` of the node exists. If the connection breaks, pinned queries go to the node in use, as all others do.
 """
 
+from octopii.client.core.batch_size import BatchSize
 from octopii.client.core.session import PendingCall, PendingRequest
-from octopii.wire.requests import Request
+from octopii.wire.requests import Query, Request
 
 
 class Pin:
@@ -24,8 +25,9 @@ class PinnedQuery(PendingRequest):
     pin: Pin
 
 
-def pending_request(call: PendingCall, request: Request, pin: Pin | None) -> PendingRequest:
+def pending_request(call: PendingCall, request: Request, pin: Pin | None, query_size: BatchSize) -> PendingRequest:
     """Return what carries a request, with its pin if it has one."""
+    size = query_size if type(request) is Query else None
     if pin is None:
-        return PendingRequest(call=call, template=request)
-    return PinnedQuery(call=call, template=request, pin=pin)
+        return PendingRequest(call=call, template=request, batch_size=size)
+    return PinnedQuery(call=call, template=request, batch_size=size, pin=pin)

@@ -77,6 +77,9 @@ class Shedder:
         `waiting` has the time of arrival and the seconds of work of each request. Together they have `calls` calls.
         """
         self.next_look = now + KEPT_SHARE * self._timeout
+        if not calls:
+            self.rounds_left = 0
+            return -math.inf
         if self._calls_before is None:
             self._calls_before = calls
             return -math.inf

@@ -21,13 +21,13 @@ import msgspec
 
 from octopii.base.call_cost import CallCost
 from octopii.errors import Overloaded, OverloadTimeout
-from octopii.program import peek_name
+from octopii.program import peek_name, plain_calls
 from octopii.replica.calls.overload import Demand, Shedder, find_busy, is_hopeless, timeout_class
 from octopii.replica.core.actions import LOCAL, Origin
 from octopii.replica.core.apply_pipeline import ApplyPipeline
 from octopii.replica.core.local_node import LocalNode
 from octopii.replica.core.statistics import CallStatistics
-from octopii.wire.entries import StoreBatch
+from octopii.wire.entries import StoreBatch, headers_size
 from octopii.wire.requests import (
     PAUSED,
     CallRequest,
@@ -35,6 +35,7 @@ from octopii.wire.requests import (
     Failure,
     FailureKind,
     ProposeReply,
+    ProposeWithHeaders,
     Query,
     QueryReply,
     Reply,
@@ -53,6 +54,9 @@ WINDOW_GROWTH = 8
 MARGIN_SECONDS = 0.2
 """A refusal leaves this long before the deadline. A client that gets none cannot know that nothing was applied."""
 
+OVERLOAD_MARGIN_SECONDS = 1.0
+"""The same once an overload is proven. A client with hundreds of failing threads is slow to send and to read."""
+
 MARGIN_SHARE = 0.25
 """The maximum of that margin, as a share of the timeout."""
 
@@ -60,7 +64,7 @@ NOTICE_SECONDS = 0.4
 """Seconds between two `Throttled` for a flow. A node's own calls are sent again after one second at the earliest."""
 
 MEMORY_SECONDS = 10.0
-"""The time constant of a flow's demand. A flow is forgotten after this long without a call, and so is a warning."""
+"""The time constant of a flow's demand. An idle flow is forgotten after this long, and a warning after half."""
 
 WARNING_SECONDS = 2.0
 """A node warns if a call has been throttled for this long."""
@@ -123,8 +127,8 @@ class Throttle:
         self._interrupted: dict[Flow, Failure] = {}  # the flows whose client is going to send an earlier command again
         self._shedders: dict[int, Shedder] = {}  # by class of timeout
         self._backlog = 0.0
-        self._last_cost = 0.0  # the guess for a new flow
         self._last_service = 0.0  # seconds from admission to results
+        self._latency = 0.0  # seconds from admission to the apply thread
         self._next_refusal = math.inf
         self._warns_until = -math.inf
         self.commands: Final = Totals(node.statistics.commands)
@@ -166,14 +170,19 @@ class Throttle:
         timeout = request.patience_ms / 1000
         caller = None
         if origin == LOCAL and calls and not node.connections.keeps_local_order():
-            caller = peek_name(commands[0]), timeout_class(timeout)  # nothing else tells HTTP clients apart
+            caller = (
+                peek_name(plain_calls(commands[:1])[0]),
+                timeout_class(timeout),
+            )  # nothing else tells HTTP clients apart
         key = origin, totals, caller
         flow = self.flows.get(key)
         if not (calls or (flow and flow.waiting)):
             return False
 
         if flow is None:
-            flow = self.flows[key] = Flow(origin, totals, CallCost(self._last_cost), used_at=now, served_at=now)
+            flow = self.flows[key] = Flow(origin, totals, CallCost(), used_at=now, served_at=now)
+        if not flow.cost.weight:
+            flow.cost.seconds = totals.statistics.cost
         flow.recent_calls = flow.recent_calls * math.exp((flow.used_at - now) / MEMORY_SECONDS) + calls
         flow.used_at = now
         ticket = Ticket(flow, request, principal, commands, calls, now, timeout)
@@ -195,7 +204,8 @@ class Throttle:
         return "max_pending_bytes" if flow.totals.size >= share * config.max_pending_bytes else ""
 
     def _enqueue(self, ticket: Ticket) -> None:
-        ticket.refuse_at = ticket.since + ticket.timeout - min(MARGIN_SECONDS, MARGIN_SHARE * ticket.timeout)
+        margin = OVERLOAD_MARGIN_SECONDS if timeout_class(ticket.timeout) in self._shedders else MARGIN_SECONDS
+        ticket.refuse_at = ticket.since + ticket.timeout - min(margin, MARGIN_SHARE * ticket.timeout)
         if ticket.refuse_at < self._next_refusal or not ticket.flow.waiting:
             self._next_refusal = min(self._next_refusal, ticket.refuse_at)
             self.next_wake = ticket.since
@@ -204,8 +214,10 @@ class Throttle:
         self._count(ticket, 1)
 
     def _count(self, ticket: Ticket, sign: int) -> None:
-        ticket.flow.totals.calls += sign * len(ticket.commands)
+        ticket.flow.totals.calls += sign * (len(ticket.commands) or 1)
         ticket.flow.totals.size += sign * sum(map(len, ticket.commands))
+        if type(ticket.request) is ProposeWithHeaders:
+            ticket.flow.totals.size += sign * headers_size(ticket.request.headers)
 
     # --- admission ----------------------------------------------------------------------------------------------------
 
@@ -235,7 +247,7 @@ class Throttle:
         is_busy = find_busy([Demand(flow.cost.seconds, flow.recent_calls * flow.cost.seconds) for flow in flows])
 
         def place(number: int) -> tuple[bool, float, int]:
-            """Occasional clients go first, and then the earliest deadline, which meets all if any order can."""
+            """Occasional clients go first, and then the one whose next request has the earliest deadline."""
             flow = flows[number]
             deadline = flow.waiting[0].refuse_at
             if self._shedders:  # otherwise a patient client would get no turn in a lasting overload
@@ -243,13 +255,13 @@ class Throttle:
             return is_busy[number], deadline, number
 
         # What is admitted at once ends at once. Two halves keep the state machine busy while one is replicated.
-        room = BACKLOG_SECONDS + 2 * node.statistics.quorum_seconds
+        room = BACKLOG_SECONDS + 2 * self._latency
         limit = math.inf if node.availability.refusal else min(room, self._backlog + room / 2)
         places = sorted(map(place, range(len(flows))))
         while places and self._backlog < limit:
             number = heapq.heappop(places)[-1]
             flow = flows[number]
-            if flow.admitted_calls >= flow.window:
+            if flow.admitted_calls >= flow.window or flow in self._interrupted:
                 continue
             ticket = flow.waiting.popleft()
             self._count(ticket, -1)
@@ -259,6 +271,8 @@ class Throttle:
             if is_hopeless(left=ticket.refuse_at - now, timeout=ticket.timeout, expected=expected):
                 self._expire(ticket)
             else:
+                if now > ticket.since + WARNING_SECONDS and node.leadership.leader:
+                    self._warns_until = now + MEMORY_SECONDS / 2
                 request = _after_wait(ticket.request, now - ticket.since)
                 self._admit(ticket)
                 self._serve(flow.origin, request, ticket.principal)
@@ -271,6 +285,8 @@ class Throttle:
         if self._admitted.setdefault((flow.origin, ticket.request.request_id), ticket) is ticket:
             ticket.since = flow.served_at = self._node.clock.now
             ticket.seconds = ticket.calls * flow.cost.seconds
+            if not flow.admitted_calls:  # many clients may have turned to costly calls since their last results
+                ticket.seconds = max(ticket.seconds, min(flow.totals.statistics.cost, BACKLOG_SECONDS / 2))
             flow.admitted_calls += ticket.calls
             self._backlog += ticket.seconds
             self._node.outbox.on_reply = self._on_reply
@@ -284,7 +300,6 @@ class Throttle:
                     flow.window += WINDOW_GROWTH * ticket.calls
                 if reply.cost_us:
                     flow.cost.add(len(reply.results), reply.cost_us)
-                self._last_cost = flow.cost.seconds
                 self._last_service = self._node.clock.now - ticket.since
         elif type(reply) is Failure and (ticket := self._finish(origin, reply.request_id)):
             is_repeated = reply.kind in (FailureKind.CONNECTION_LOST, FailureKind.NO_LEADER) or reply.detail == PAUSED
@@ -307,9 +322,12 @@ class Throttle:
     def tick(self) -> None:
         """Shed load, and forget the clients that have left. Call this while there are `flows`."""
         node, now = self._node, self._node.clock.now
+        latency = node.statistics.commit_seconds if self.commands.calls else 0.0
+        latency = max(latency, node.statistics.read_index_seconds if self.queries.calls else 0.0)
+        self._latency = min(latency, self._latency + node.config.tick_interval)  # one slow sync must not flood the log
         if self._pipeline.running is None:
             # These wait for something other than the state machine, and a lost forward gets no reply at all.
-            overdue = now - node.config.election_timeout - 2 * node.statistics.quorum_seconds
+            overdue = now - node.config.election_timeout - 2 * latency
             for request in [key for key, ticket in self._admitted.items() if ticket.since < overdue]:
                 self._finish(*request)
         for key, flow in list(self.flows.items()):
@@ -318,8 +336,6 @@ class Throttle:
                     del self.flows[key]
             elif node.connections.has_left(flow.origin):
                 self._remove(flow)
-            elif now > flow.waiting[0].since + WARNING_SECONDS and node.leadership.leader:
-                self._warns_until = now + MEMORY_SECONDS / 2
         for number, shedder in list(self._shedders.items()):
             if now >= shedder.next_look:
                 self._shed(shedder, number)

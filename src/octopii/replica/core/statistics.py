@@ -69,13 +69,17 @@ class CallStatistics:
 
     def __init__(self) -> None:
         self.seconds: Final = Histogram()
+        self.cost: float = 0.0
+        """The seconds for which the user's state machine has run for each of the last calls."""
         self._succeeded = 0
         self._rejected = 0
         self._not_applied = 0
         self._outcome_unknown = 0
 
-    def on_results(self, results: list[CommandResult], seconds: float) -> None:
+    def on_results(self, results: list[CommandResult], seconds: float, cost_us: int = 0) -> None:
         """Count a request that was served."""
+        if cost_us:
+            self.cost = (self.cost + cost_us / 1e6 / len(results)) / 2
         succeeded = type(results[0]) is bytes if len(results) == 1 else list(map(type, results)).count(bytes)
         self._succeeded += succeeded
         self._rejected += len(results) - succeeded
@@ -145,11 +149,6 @@ class Statistics:
             "apply": self.apply,
             "sync": self.sync,
         }
-
-    @property
-    def quorum_seconds(self) -> float:
-        """How long a call is on its way to the apply thread."""
-        return max(self.commit_seconds, self.read_index_seconds)
 
     def on_soft_state(self, state: SoftState) -> None:
         """The leader, this node's role or the term has changed."""
