@@ -12,7 +12,7 @@ from octopii.wire.requests import Consistency, PauseRequest, Propose, ProposeRep
 from tests.replica.calls.loaded_clusters import CAPACITY, CHEAP, COST, TIMEOUT, LoadedCluster, failures, seconds
 from tests.sampling import sample
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.integration
 
 CALLS = {
     "commands": LoadedCluster.write,
@@ -86,6 +86,7 @@ def test_spike_without_the_throttle_leaves_no_goodput(monkeypatch):
 
 
 def test_retries_after_a_short_spike_die_down():
+    """The third tries are an excess too, 14 s after the spike. One timeout later, calls have to be quick."""
     loaded = LoadedCluster()
 
     def try_write(client, pauses=(1, 2)):
@@ -96,8 +97,8 @@ def test_retries_after_a_short_spike_die_down():
 
     clients = CLIENTS["eight"](loaded)
     loaded.offer(try_write, clients, 5 * CAPACITY, 5)
-    calls = loaded.offer(try_write, clients, CAPACITY / 2, 22, after=5)
-    loaded.world.run(28)
+    calls = loaded.offer(try_write, clients, CAPACITY / 2, 26, after=5)
+    loaded.world.run(32)
     assert all(call.result and seconds(call) < 0.5 for call in calls[-25:])
 
 
@@ -258,6 +259,17 @@ def test_write_to_the_store_stays_behind_earlier_commands(event):
     loaded.cluster.wait(*burst, release)
     assert not failures([*burst, release])
     assert release.ended_at >= burst[-1].ended_at
+
+
+def test_writes_to_the_store_keep_their_order_in_a_pause():
+    loaded = LoadedCluster()
+    client = loaded.client()
+    loaded.offer(loaded.write, [client], 1000, 0.1)
+    ends = loaded.offer(lambda each: each.propose(encode(EndLeases([1])), for_store=True), [client], 0.5, 4, after=0.2)
+    loaded.world.at(1.5, partial(pause, loaded))
+    loaded.world.run(8)
+    assert not failures(client.calls)
+    assert 0 < ends[0].ended_at <= ends[1].ended_at
 
 
 def test_cheap_calls_behind_one_long_command_succeed():

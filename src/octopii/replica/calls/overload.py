@@ -26,6 +26,9 @@ GROWTH_FACTOR = 1.1
 CALM_ROUNDS = 3
 """Rounds without growth that end the shedding. Refused callers try again soon, and would fill the queue once more."""
 
+RETURN_SHARE = 0.2
+"""If less of a queue is back one look after a cut, its callers may be pausing before they all try again."""
+
 TIMEOUT_STEP = 1.25
 """Timeouts that differ by this factor are never shed together: an impatient caller proves nothing about an import."""
 
@@ -68,6 +71,8 @@ class Shedder:
     def __init__(self, timeout: float, now: float) -> None:
         self._timeout = timeout
         self._calls_before: int | None = 0  # at the last look; None if that one has shed
+        self._has_shed = False
+        self._calls_at_cut = 0  # if the last round has cut the queue
         self.rounds_left: int = CALM_ROUNDS
         self.next_look: float = now
 
@@ -77,10 +82,13 @@ class Shedder:
         `waiting` has the time of arrival and the seconds of work of each request. Together they have `calls` calls.
         """
         self.next_look = now + KEPT_SHARE * self._timeout
-        if not calls:
+        if not (calls or self._has_shed):  # a burst was only a little too long, so few callers will try again
             self.rounds_left = 0
             return -math.inf
         if self._calls_before is None:
+            if calls < RETURN_SHARE * self._calls_at_cut:
+                self.rounds_left = CALM_ROUNDS
+            self._calls_at_cut = 0
             self._calls_before = calls
             return -math.inf
 
@@ -91,6 +99,8 @@ class Shedder:
         for arrival, seconds in sorted(waiting, reverse=True):
             kept += seconds
             if kept > KEPT_SHARE * self._timeout:
+                self._has_shed = True
+                self._calls_at_cut = calls
                 if has_grown:
                     self.rounds_left = CALM_ROUNDS
                 return arrival - BURST_SHARE * self._timeout

@@ -285,7 +285,8 @@ class Throttle:
         if self._admitted.setdefault((flow.origin, ticket.request.request_id), ticket) is ticket:
             ticket.since = flow.served_at = self._node.clock.now
             ticket.seconds = ticket.calls * flow.cost.seconds
-            if not flow.admitted_calls:  # many clients may have turned to costly calls since their last results
+            if ticket.calls and not flow.admitted_calls:
+                # Many clients may have turned to costly calls since their last results.
                 ticket.seconds = max(ticket.seconds, min(flow.totals.statistics.cost, BACKLOG_SECONDS / 2))
             flow.admitted_calls += ticket.calls
             self._backlog += ticket.seconds
