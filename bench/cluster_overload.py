@@ -20,7 +20,7 @@ from bench.peers import etcd
 RELEASE_1_5 = "6be7233c"
 SECONDS = 30.0
 
-RATES = {"commands": (20, 50, 125, 250), "puts": (2_000, 6_000, 20_000)}
+RATES = {"commands": (20, 50, 125, 250), "puts": (2_000, 6_000)}
 TITLES = {"commands": "commands of 40 ms", "puts": "puts"}
 
 

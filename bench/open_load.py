@@ -36,7 +36,7 @@ async def commands(address: str) -> AsyncIterator[callers.Calls]:
 
 CONNECT = {
     "commands": (commands, 8),
-    "puts": (callers.octopii, 256),  # with so many, few puts share a request, and the node's thread is the limit
+    "puts": (callers.octopii, 256),  # with so many, few puts share a request, which costs the node's thread most
     "etcd": (callers.etcd_client_py, 256),
 }
 """How to open a client, and how many."""
