@@ -170,10 +170,8 @@ class Throttle:
         timeout = request.patience_ms / 1000
         caller = None
         if origin == LOCAL and calls and not node.connections.keeps_local_order():
-            caller = (
-                peek_name(plain_calls(commands[:1])[0]),
-                timeout_class(timeout),
-            )  # nothing else tells HTTP clients apart
+            # Nothing but method and timeout tells HTTP clients apart.
+            caller = peek_name(plain_calls(commands[:1])[0]), timeout_class(timeout)
         key = origin, totals, caller
         flow = self.flows.get(key)
         if not (calls or (flow and flow.waiting)):
