@@ -83,6 +83,8 @@ def pending_commands(node):
 
 @pytest.mark.parametrize("has_keys", [False, True])
 def test_refused_commands_are_applied_once_when_repeated_with_a_longer_timeout(node, has_keys):
+    """This follows the remedy in the error's message."""
+
     async def add(client, numbers, timeout):
         calls = [
             client.call(Rows.add.options(timeout=timeout, idempotency_key=str(each) if has_keys else None), each)
@@ -103,6 +105,8 @@ def test_refused_commands_are_applied_once_when_repeated_with_a_longer_timeout(n
 
 
 def test_refused_queries_are_reported_in_the_metrics(node):
+    """The node has the warning that the alert reads."""
+
     async def main():
         async with Client(node.cluster, timeout=3) as client:
             return await asyncio.gather(*(client.call(Rows.read, COST) for _ in range(200)), return_exceptions=True)
@@ -129,6 +133,7 @@ def test_busy_client_is_heard_behind_its_throttled_requests(node):
 
 
 def test_refused_sql_write_can_be_repeated(node):
+    """Its error is retryable, and the row is stored once."""
     with BlockingClient(node.cluster, timeout=60) as client, ThreadPoolExecutor(120) as threads:
         sql.connect(client, isolation_level=None).execute("CREATE TABLE item (name)")
         connection = sql.connect(client, timeout=1, isolation_level=None)
@@ -143,6 +148,7 @@ def test_refused_sql_write_can_be_repeated(node):
 
 
 def test_refused_http_request_keeps_the_status_of_a_timeout(node):
+    """But its body says that it was not applied."""
     with ThreadPoolExecutor(150) as threads:
         responses = list(threads.map(lambda n: send(node, "/v1/call/rows:add?timeout=3", {"number": n}), range(150)))
     status, headers, body = next(each for each in responses if b"OverloadTimeout" in each[2])
@@ -151,6 +157,7 @@ def test_refused_http_request_keeps_the_status_of_a_timeout(node):
 
 
 def test_http_callers_pass_an_import_over_http(node):
+    """They wait neither for a turn nor in the import's queue."""
     with ThreadPoolExecutor(500) as threads:
         threads.map(lambda number: send(node, "/v1/call/rows:add?timeout=60", {"number": number}), range(500))
         wait_until(lambda: pending_commands(node) > 150)
@@ -161,4 +168,5 @@ def test_http_callers_pass_an_import_over_http(node):
 
 
 def test_refusal_has_the_exit_code_of_a_timeout():
+    """Scripts see no new code."""
     assert exit_code_for(OverloadTimeout("")) == exit_code_for(CallTimeout())

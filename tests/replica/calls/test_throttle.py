@@ -120,6 +120,7 @@ def test_callers_that_wait_for_their_answers_are_not_refused_after_a_spike():
 
 
 def test_waves_of_calls_keep_the_state_machine_busy():
+    """Shedding does not cut into the newest wave."""
     loaded = LoadedCluster()
     client = loaded.client()
     loaded.offer(lambda each: [loaded.write(each) for _ in range(10 * CAPACITY)], [client], 1 / 5, 30)
@@ -129,6 +130,7 @@ def test_waves_of_calls_keep_the_state_machine_busy():
 
 @pytest.mark.parametrize(("cost", "timeout"), [(COST, 0.5), (0.7, TIMEOUT)], ids=["short timeout", "long commands"])
 def test_goodput_stays_with_few_calls_in_a_timeout(cost, timeout):
+    """The margins do not use up the timeout."""
     loaded = LoadedCluster()
     calls = loaded.offer(partial(loaded.write, cost=cost, timeout=timeout), [loaded.client()], 3 / cost, 150 * cost)
     loaded.world.run(150 * cost)
@@ -137,6 +139,7 @@ def test_goodput_stays_with_few_calls_in_a_timeout(cost, timeout):
 
 @pytest.mark.parametrize("round_trip", [0.05, 0.3])
 def test_goodput_stays_over_long_distances(round_trip):
+    """The backlog grows with the time of a commit."""
     loaded = LoadedCluster(round_trip=round_trip)
     calls = loaded.offer(loaded.write, [loaded.client()], 2 * CAPACITY, 15)
     loaded.world.run(15)
@@ -158,6 +161,7 @@ def test_import_with_a_long_timeout_holds_nobody_up_and_loses_nothing():
 
 
 def test_import_gets_turns_in_a_lasting_overload():
+    """All other calls have earlier deadlines."""
     loaded = LoadedCluster()
     importer = loaded.client()
     loaded.offer(loaded.write, [loaded.client()], 3 * CAPACITY, 35)
@@ -182,6 +186,7 @@ def test_clients_whose_cheap_calls_turn_costly_recover():
 
 
 def test_throttled_client_sends_its_commands_in_batches():
+    """The calls begin one by one, but most share a request."""
     loaded = LoadedCluster()
     client = loaded.client()
     calls = loaded.offer(partial(loaded.write, cost=0.004), [client], 500, 2)
@@ -191,6 +196,7 @@ def test_throttled_client_sends_its_commands_in_batches():
 
 
 def test_slow_commit_does_not_widen_a_later_backlog():
+    """Reads of keys stay quick beside an overload of queries."""
     loaded = LoadedCluster()
     client, other = loaded.client(), loaded.client()
     loaded.leader.replica.statistics.commit_seconds = 3.0
@@ -229,6 +235,7 @@ EVENTS = {
 
 @pytest.mark.parametrize("event", EVENTS)
 def test_burst_that_fits_its_timeout_succeeds_in_order(event):
+    """The event comes while most of its calls are throttled."""
     loaded = LoadedCluster()
     client = loaded.client()
     burst = [loaded.write(client) for _ in range(235 if event == "nothing" else 150)]
@@ -240,6 +247,7 @@ def test_burst_that_fits_its_timeout_succeeds_in_order(event):
 
 
 def test_burst_soon_after_an_overload_succeeds():
+    """Shedding has ended, because the first burst was only a little too long."""
     loaded = LoadedCluster()
     client = loaded.client()
     first = [loaded.write(client) for _ in range(260)]
@@ -251,6 +259,7 @@ def test_burst_soon_after_an_overload_succeeds():
 
 @pytest.mark.parametrize("event", ["nothing", "pause"])
 def test_write_to_the_store_stays_behind_earlier_commands(event):
+    """So the release of a lock follows the work under it."""
     loaded = LoadedCluster()
     client = loaded.client()
     burst = [loaded.write(client) for _ in range(100)]
@@ -262,6 +271,7 @@ def test_write_to_the_store_stays_behind_earlier_commands(event):
 
 
 def test_writes_to_the_store_keep_their_order_in_a_pause():
+    """The second one begins while the first is held."""
     loaded = LoadedCluster()
     client = loaded.client()
     loaded.offer(loaded.write, [client], 1000, 0.1)
@@ -295,6 +305,7 @@ def run_bursts(seed):
 
 @pytest.mark.parametrize("seed", sample(range(40), 0, 1))
 def test_bursts_that_succeed_without_the_throttle_succeed_with_it(seed, monkeypatch):
+    """Only the last twentieth of a timeout is exempt."""
     throttled = run_bursts(seed)
     monkeypatch.setattr(Throttle, "take", lambda *_: False)
     plain = run_bursts(seed)
@@ -302,6 +313,7 @@ def test_bursts_that_succeed_without_the_throttle_succeed_with_it(seed, monkeypa
 
 
 def test_request_without_a_patience_is_never_refused():
+    """Old clients send such requests."""
     loaded = LoadedCluster()
     session = loaded.client().protocol.session_id
     spike = loaded.offer(partial(loaded.write, timeout=2), [loaded.client()], 5 * CAPACITY, 5)
@@ -310,7 +322,8 @@ def test_request_without_a_patience_is_never_refused():
     assert type(loaded.cluster.reply(loaded.leader, Propose(1, batch))) is ProposeReply
 
 
-def test_commands_keep_their_order_when_their_client_moves_to_the_leader():
+def test_commands_keep_their_order_when_their_client_moves_to_another_node():
+    """New ones wait until the first node has served its queue."""
     loaded = LoadedCluster()
     client = loaded.client()
     follower = loaded.cluster.followers[0]
@@ -343,6 +356,7 @@ def test_outcomes_are_true_under_overload_and_faults(seed):
 
 
 def test_refusal_of_a_second_try_leaves_the_outcome_unknown():
+    """The client cannot know that the first try was only throttled."""
     loaded = LoadedCluster()
     client = loaded.client()
     calls = [loaded.write(client, timeout=3) for _ in range(150)]
@@ -369,6 +383,7 @@ def test_outage_is_not_called_an_overload():
 
 @pytest.mark.parametrize(("limit", "value"), [("max_pending_calls", 50), ("max_pending_bytes", 4 << 20)])
 def test_throttle_refuses_at_its_limits(limit, value):
+    """The error names the setting."""
     loaded = LoadedCluster(**{limit: value})
     client = loaded.client()
     query = b"x" * 50_000 + b" 0.04"
@@ -378,6 +393,7 @@ def test_throttle_refuses_at_its_limits(limit, value):
 
 
 def test_empty_batches_count_for_the_limit():
+    """Otherwise they could fill the memory."""
     loaded = LoadedCluster(max_pending_calls=50)
     replies = []
     loaded.leader.reply_to["client"] = replies.append
@@ -388,6 +404,7 @@ def test_empty_batches_count_for_the_limit():
 
 
 def test_warning_lasts_as_long_as_the_overload():
+    """A short wait raises none."""
     loaded = LoadedCluster()
     warnings = loaded.leader.replica.status.warnings
     loaded.offer(loaded.write, [loaded.client()], 3 * CAPACITY, 2)
