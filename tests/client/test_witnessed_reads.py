@@ -103,6 +103,14 @@ def test_client_for_certain_nodes_dials_no_witness(start):
     assert not seated(client)
 
 
+def dial_first(monkeypatch, address):
+    """Give each search for witnesses the least favourable of its random orders."""
+    real = witnesses.Witnesses._addresses
+    monkeypatch.setattr(
+        witnesses.Witnesses, "_addresses", lambda self: iter(sorted(real(self), key=lambda each: each != address))
+    )
+
+
 @pytest.mark.parametrize("fault", ["kill", "pause"])
 def test_client_replaces_a_witness_that_fails(start, monkeypatch, fault):
     """Every read succeeds meanwhile."""
@@ -110,6 +118,7 @@ def test_client_replaces_a_witness_that_fails(start, monkeypatch, fault):
     monkeypatch.setattr("octopii.client.core.witnesses.MAX_LOST_SECONDS", 0.5)
     cluster, client = start()
     (witness,) = wait_for_witnesses(client)
+    dial_first(monkeypatch, cluster.addresses[witness])
     getattr(cluster, fault)(witness)
     assert witness not in wait_for_witnesses(client, without=witness)
 
@@ -126,10 +135,11 @@ def test_result_is_dropped_if_the_witness_follows_another_leader(start, monkeypa
     assert len(rounds) == 1
 
 
-def test_witness_connection_gives_way_to_a_client(start):
-    """The follower has room for four."""
+def test_witness_connection_gives_way_to_a_client(start, monkeypatch):
+    """The follower has room for four. The next search finds it full, and goes on to the other follower."""
     cluster, client = start(max_connections=4)
     (witness,) = wait_for_witnesses(client)
+    dial_first(monkeypatch, cluster.addresses[witness])
     limits = ClientLimits(connection=ConnectionSettings(follow_leader=False))
     with ExitStack() as stack:
         for _ in range(4):

@@ -567,6 +567,8 @@ class Handshake:
         self.error: OctopiiError | None = None
         self.was_refused: bool = False
         """Whether `error` was reported by the other side, not by this one."""
+        self.is_spare: bool = False
+        """Whether the other side has asked for a spare connection. Unlike `peer`, it is also set after a refusal."""
         self.version: int = 0
         self.decoder: Final = FrameDecoder(MAX_HANDSHAKE_FRAME_BYTES)
         self._hello = hello
@@ -651,6 +653,7 @@ class Handshake:
             raise UnexpectedMessage("the dialed node replied as a client")
         if self._dialer and (hello.kind is ConnectionKind.JOIN) != (self._hello.kind is ConnectionKind.JOIN):
             raise UnexpectedMessage("the dialed node replied with another kind of hello")
+        self.is_spare = hello.is_spare
         refusal = self._check_hello(hello)
         if refusal is not None:
             return self._send_refusal(refusal)
