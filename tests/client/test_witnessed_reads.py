@@ -44,8 +44,7 @@ def seated(client):
 
 
 def wait_for_witnesses(client, *, without=None):
-    wait_until(lambda: seated(client) - {without})
-    return seated(client)
+    return wait_until(lambda: (found := seated(client)) - {without} and found)
 
 
 def assert_reads_need_no_round(cluster, client, monkeypatch):

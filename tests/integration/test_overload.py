@@ -26,6 +26,7 @@ from octopii.cli.exit_codes import exit_code_for
 from octopii.http.admission import MAX_CALLS
 from octopii.machines import CompositeStateMachine
 from octopii.node.server import MAX_CLIENT_REQUESTS
+from octopii.replica.calls import throttle
 from tests.support.processes import running_cluster
 from tests.waiting import wait_until
 
@@ -56,6 +57,9 @@ class Rows(TypedStateMachine, transactional=True):
 class Shop(CompositeStateMachine):
     def __init__(self):
         super().__init__({"rows": Rows, "db": sql.SqliteStateMachine})
+        # Only the node's process runs this. It refuses early, so that a busy host makes no refusal late.
+        throttle.MARGIN_SECONDS = throttle.OVERLOAD_MARGIN_SECONDS = 1.5
+        throttle.MARGIN_SHARE = 0.5
 
 
 @pytest.fixture
@@ -136,7 +140,7 @@ def test_refused_sql_write_can_be_repeated(node):
     """Its error is retryable, and the row is stored once."""
     with BlockingClient(node.cluster, timeout=60) as client, ThreadPoolExecutor(120) as threads:
         sql.connect(client, isolation_level=None).execute("CREATE TABLE item (name)")
-        connection = sql.connect(client, timeout=1, isolation_level=None)
+        connection = sql.connect(client, timeout=3, isolation_level=None)
         added = threads.map(lambda number: client.call(Rows.add, number), range(120))
         wait_until(lambda: pending_commands(node) > 80)
         with pytest.raises(sqlite3.OperationalError, match="nothing was committed") as raised:
