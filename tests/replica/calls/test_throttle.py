@@ -257,29 +257,48 @@ def test_burst_soon_after_an_overload_succeeds():
     assert all(call.result for call in second)
 
 
-@pytest.mark.parametrize("event", ["nothing", "pause"])
-def test_write_to_the_store_stays_behind_earlier_commands(event):
+def end_lease(client):
+    return client.propose(encode(EndLeases([1])), for_store=True)
+
+
+def test_write_to_the_store_stays_behind_earlier_commands():
     """So the release of a lock follows the work under it."""
     loaded = LoadedCluster()
     client = loaded.client()
     burst = [loaded.write(client) for _ in range(100)]
-    release = client.propose(encode(EndLeases([1])), for_store=True)
-    loaded.world.at(1.5, partial(EVENTS[event], loaded))
+    release = end_lease(client)
     loaded.cluster.wait(*burst, release)
     assert not failures([*burst, release])
     assert release.ended_at >= burst[-1].ended_at
 
 
-def test_writes_to_the_store_keep_their_order_in_a_pause():
-    """The second one begins while the first is held."""
-    loaded = LoadedCluster()
+def run_pause(seed, *, breaks_connection=False):
+    """Return the commands and the writes to the store of a client that is throttled when a pause of 2 s begins."""
+    loaded = LoadedCluster(seed)
     client = loaded.client()
-    loaded.offer(loaded.write, [client], 1000, 0.1)
-    ends = loaded.offer(lambda each: each.propose(encode(EndLeases([1])), for_store=True), [client], 0.5, 4, after=0.2)
+    commands = loaded.offer(loaded.write, [client], 60, 1.5)
+    writes = loaded.offer(end_lease, [client], loaded.rng.uniform(10, 200), 1, after=1.2)
     loaded.world.at(1.5, partial(pause, loaded))
-    loaded.world.run(8)
-    assert not failures(client.calls)
-    assert 0 < ends[0].ended_at <= ends[1].ended_at
+    if breaks_connection:
+        loaded.world.at(loaded.rng.uniform(1, 1.5), client.break_connections)
+    loaded.world.run(12)
+    assert all(call.result for call in commands + writes)
+    return commands, writes
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_writes_to_the_store_pass_paused_commands_in_order(seed):
+    """Keys and locks work during a pause, also those that were waiting behind commands when it began."""
+    _, writes = run_pause(seed)
+    assert max(map(seconds, writes)) < 1
+    assert writes == sorted(writes, key=lambda call: call.ended_at)
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_commands_keep_their_order_if_the_connection_breaks_before_a_pause(seed):
+    """Throttled commands are refused sooner than earlier ones that have gone through the log."""
+    commands, _ = run_pause(seed, breaks_connection=True)
+    assert is_in_order(commands)
 
 
 def test_cheap_calls_behind_one_long_command_succeed():

@@ -15,7 +15,6 @@ from octopii.client.core.session import (
 )
 from octopii.wire.entries import HEADERS_OVERHEAD_BYTES, MAX_BATCH_HEADER_BYTES
 from octopii.wire.requests import (
-    PAUSED,
     OpenSessionReply,
 )
 
@@ -98,14 +97,10 @@ class BatchBuilder:
             if call.waiters and any(map(is_cancelled, call.waiters)) and not self._drop_cancelled(call):
                 self._calls.resolve(waiting.popleft(), [])
                 continue
-            # A write to the store passes a pause, unless it was throttled behind commands when that began.
-            was_paused = call.for_store and call.refusal is not None and call.refusal.detail == PAUSED
             paused = self._calls.paused
-            if (paused.calls or paused.batches) and (was_paused or paused.has_store_calls or not call.for_store):
-                paused.add(waiting.popleft())
+            if (paused.calls or paused.batches) and not call.for_store:
+                paused.add(waiting.popleft())  # behind the earlier ones
                 continue
-            if was_paused and (calls or any(not batch.for_store for batch in session.open_batches.values())):
-                break  # sent along with these commands, it alone would pass
             count += len(call.commands)
             size += call.size
             if call.headers:

@@ -296,7 +296,6 @@ class PausedCommands:
         """Certainly not applied; they get new numbers."""
         self.batches: list[PendingBatch] = []
         """An earlier try may have been applied; they keep their numbers."""
-        self.has_store_calls: bool = False
         self.until: float = math.inf
         self._failure: Failure | None = None
 
@@ -313,7 +312,6 @@ class PausedCommands:
 
     def add(self, call: PendingCall) -> None:
         """Keep a call. If its deadline passes, its error names the pause."""
-        self.has_store_calls |= call.for_store
         call.pending_send, call.refusal, self.calls[call] = None, self._failure, None
 
 

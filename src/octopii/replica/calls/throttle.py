@@ -372,7 +372,11 @@ class Throttle:
             flow, failure = self._interrupted.popitem()
             if failure.kind is FailureKind.CONNECTION_LOST:  # unlike that call, these are in no log
                 failure = msgspec.structs.replace(failure, kind=FailureKind.NO_LEADER)
-            for ticket in self._remove(flow):
+            if failure.detail == PAUSED:  # writes to the store go on during a pause
+                returned = self._remove(flow, lambda each: each.calls > 0)
+            else:
+                returned = self._remove(flow)
+            for ticket in returned:
                 self._fail(ticket, failure)
 
     def turn_away(self, leaves: Callable[[Origin], bool], failure: Failure) -> None:
