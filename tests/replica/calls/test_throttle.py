@@ -216,10 +216,10 @@ def stall(loaded):
         loaded.world.at(3, node.release_stuck_work)
 
 
-def pause(loaded):
+def pause(loaded, duration=2):
     operator = loaded.cluster.client()
     operator.request(PauseRequest(request_id=0, is_paused=True))
-    loaded.world.at(2, lambda: operator.request(PauseRequest(request_id=0, is_paused=False, force=True)))
+    loaded.world.at(duration, lambda: operator.request(PauseRequest(request_id=0, is_paused=False, force=True)))
 
 
 EVENTS = {
@@ -299,6 +299,23 @@ def test_commands_keep_their_order_if_the_connection_breaks_before_a_pause(seed)
     """Throttled commands are refused sooner than earlier ones that have gone through the log."""
     commands, _ = run_pause(seed, breaks_connection=True)
     assert is_in_order(commands)
+
+
+def test_writes_to_the_store_go_on_in_a_long_pause_after_a_broken_connection():
+    """The resent commands keep their numbers. New numbers for the others in each round would fill the window."""
+    loaded = LoadedCluster()
+    client = loaded.client()
+    for _ in range(35):  # so few are left at the pause that their retries are not throttled
+        loaded.write(client, timeout=60)
+    loaded.world.at(0.3, client.break_connections)
+    loaded.world.at(0.6, partial(pause, loaded, 25))
+    loaded.world.run(3)
+    for _ in range(20):
+        client.propose(*[loaded.cluster.name() for _ in range(50)], timeout=60)
+    writes = loaded.offer(end_lease, [client], 1, 17)
+    loaded.world.run(30)
+    assert all(call.result for call in client.calls)
+    assert max(map(seconds, writes)) < 1
 
 
 def test_cheap_calls_behind_one_long_command_succeed():

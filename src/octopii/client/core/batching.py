@@ -98,7 +98,7 @@ class BatchBuilder:
                 self._calls.resolve(waiting.popleft(), [])
                 continue
             paused = self._calls.paused
-            if (paused.calls or paused.batches) and not call.for_store:
+            if (paused.calls or paused.batches or paused.probe) and not call.for_store and call is not paused.probe:
                 paused.add(waiting.popleft())  # behind the earlier ones
                 continue
             count += len(call.commands)

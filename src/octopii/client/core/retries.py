@@ -40,6 +40,7 @@ from octopii.client.core.inflight import InflightRequests
 from octopii.client.core.limits import ClientLimits
 from octopii.client.core.pending_calls import PendingCalls
 from octopii.client.core.session import (
+    PausedCommands,
     PendingBatch,
     PendingCall,
     PendingRequest,
@@ -71,7 +72,7 @@ from octopii.wire.requests import (
 )
 
 PAUSE_RETRY_SECONDS = 0.2
-"""Seconds after which commands are sent again while the cluster has paused them."""
+"""Seconds between two probes while the cluster has paused commands."""
 
 _REFUSED_KINDS = frozenset(
     {
@@ -117,6 +118,32 @@ class RetryPolicy:
             elif not isinstance(pending, PendingSessionOpen):  # `BatchBuilder` resends it when a call needs a session
                 self._inflight.submit(pending)
                 self.has_retries = True
+
+    def probe_pause(self, now: float) -> None:
+        """Send the oldest paused command again, unless the last probe has had no reply yet."""
+        paused = self._calls.paused
+        paused.until = now + PAUSE_RETRY_SECONDS
+        if paused.probe is not None:
+            return
+        # These go first. They hold the session's window in place, so new numbers for each probe would fill it.
+        paused.batches = _still_waiting(paused.batches)
+        if paused.batches:
+            batch = paused.batches.pop(0)
+            paused.probe = next(call for call in batch.calls if call.id in self._calls.by_id)
+            self.retry([batch])
+        elif paused.calls:
+            paused.probe = min(paused.calls, key=lambda call: call.id)
+            del paused.calls[paused.probe]
+            self._calls.waiting.appendleft(paused.probe)
+        else:
+            self.end_pause()
+
+    def end_pause(self) -> None:
+        """Send all paused commands again."""
+        paused, self._calls.paused = self._calls.paused, PausedCommands()
+        self._calls.waiting.extend(paused.calls)
+        self._calls.is_shuffled = True
+        self.retry([*_still_waiting(paused.batches)])
 
     def drop_cancelled(self) -> None:
         """End the cancelled calls that wait for another try. Their batch is not sent again if no other is left."""
@@ -246,3 +273,8 @@ class RetryPolicy:
         dialled = dict.fromkeys(endpoints.dialled, "no reply yet")
         text = refusal.text if refusal else format_reasons(dialled | endpoints.unreachable) or "timed out"
         return NoLeader(f"no leader was reachable in time: {text}", unreachable=endpoints.unreachable)
+
+
+def _still_waiting(batches: list[PendingBatch]) -> list[PendingBatch]:
+    """Return the batches that have callers, the oldest first. Their refusals may have arrived in any order."""
+    return sorted((batch for batch in batches if batch.waiting), key=lambda batch: batch.calls[0].id)

@@ -289,19 +289,27 @@ class PendingBatch(PendingSend):
 
 
 class PausedCommands:
-    """The commands that wait for the end of a pause, apart from the queue, so that calls of the store can pass them."""
+    """The commands that wait for the end of a pause, apart from the queue, so that calls of the store can pass them.
+
+    Only one of them, the *probe*, is sent again. If all were, the pause could end between two of their requests, and
+    the later commands would overtake the earlier ones.
+    """
 
     def __init__(self) -> None:
         self.calls: dict[PendingCall, None] = {}
         """Certainly not applied; they get new numbers."""
         self.batches: list[PendingBatch] = []
         """An earlier try may have been applied; they keep their numbers."""
+        self.probe: PendingCall | None = None
+        """The call that is finding out whether the pause has ended."""
         self.until: float = math.inf
+        """The time of the next probe; infinite without a pause."""
         self._failure: Failure | None = None
 
     def hold(self, batch: PendingBatch, failure: Failure, *, until: float, is_waiting: Callable[[int], bool]) -> None:
         """Keep a batch that was refused because of the pause."""
         self.until, self._failure = min(self.until, until), failure
+        self.probe = None  # any refusal shows that the pause goes on
         if batch.uncertain:
             self.batches.append(batch)
             return

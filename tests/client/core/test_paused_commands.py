@@ -1,0 +1,85 @@
+"""During a pause, a client probes with its oldest command, and the others wait for the outcome."""
+
+import random
+from concurrent.futures import Future
+
+import pytest
+
+from octopii.client.core.protocol import ClientLimits, ClientProtocol
+from octopii.errors import ClusterPaused, TooLarge
+from octopii.wire.requests import PAUSED, Failure, FailureKind, Propose
+from tests.client.model_cluster import ModelCluster, proposals
+
+COMMANDS = [b"%d" % number for number in range(10)]
+
+
+class PausedCluster(ModelCluster):
+    """Answers proposals with `failures` until none are left. Each command has its own request, and none overtakes."""
+
+    def __init__(self):
+        super().__init__(seed=1, nodes=1)
+        limits = ClientLimits(max_batch_commands=1)
+        self.protocol = ClientProtocol(self.addresses, rng=random.Random(1), limits=limits)
+        self.failures = [{"kind": FailureKind.OVERLOADED, "detail": PAUSED}] * 1000
+
+    def _delay(self):
+        return 0.001
+
+    def serve(self, address, request):
+        if isinstance(request, Propose) and self.failures:
+            self.reply(address, Failure(request_id=request.request_id, **self.failures.pop()))
+        else:
+            super().serve(address, request)
+
+
+def paused(deadline=30.0, waiters=None):
+    """Return a cluster that has refused `COMMANDS` for a second, and the first call, which gets the arguments."""
+    model = PausedCluster()
+    first = model.protocol.propose(COMMANDS[:1], deadline=deadline, waiters=waiters)
+    for command in COMMANDS[1:]:
+        model.protocol.propose([command], deadline=30.0)
+    model.run(1.0)
+    return model, first
+
+
+def test_client_repeats_only_its_oldest_command():
+    """So the cost of a pause does not grow with the number of calls."""
+    model, _ = paused()
+    assert {request.batch.commands[0] for request in proposals(model)[len(COMMANDS) :]} == {COMMANDS[0]}
+
+
+@pytest.mark.parametrize("refusals", range(4))
+def test_commands_keep_their_order_whenever_the_pause_ends(refusals):
+    """It ends after this many further requests."""
+    model, _ = paused()
+    del model.failures[refusals:]
+    model.run(2.0)
+    assert model.applied == COMMANDS
+
+
+def test_commands_follow_a_probe_that_fails():
+    """Its error concerns only itself."""
+    model, first = paused()
+    model.failures = [{"kind": FailureKind.TOO_LARGE}]
+    model.run(1.5)
+    assert isinstance(model.outcomes[first], TooLarge)
+    assert model.applied == COMMANDS[1:]
+
+
+def test_commands_follow_a_probe_that_was_cancelled():
+    """It gets no reply, because it is not sent."""
+    waiter = Future()
+    model, _ = paused(waiters=[waiter])
+    waiter.cancel()
+    model.failures.clear()
+    model.run(1.5)
+    assert model.applied == COMMANDS[1:]
+
+
+def test_commands_follow_a_probe_that_has_timed_out():
+    """The next command takes its place."""
+    model, first = paused(deadline=0.5)
+    model.failures.clear()
+    model.run(1.5)
+    assert isinstance(model.outcomes[first], ClusterPaused)
+    assert model.applied == COMMANDS[1:]
