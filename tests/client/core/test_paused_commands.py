@@ -7,7 +7,7 @@ import pytest
 
 from octopii.client.core.protocol import ClientLimits, ClientProtocol
 from octopii.errors import ClusterPaused, TooLarge
-from octopii.wire.requests import PAUSED, Failure, FailureKind, Propose
+from octopii.wire.requests import CACHED_RESULTS, PAUSED, Failure, FailureKind, Propose
 from tests.client.model_cluster import ModelCluster, proposals
 
 COMMANDS = [b"%d" % number for number in range(10)]
@@ -83,3 +83,24 @@ def test_commands_follow_a_probe_that_has_timed_out():
     model.run(1.5)
     assert isinstance(model.outcomes[first], ClusterPaused)
     assert model.applied == COMMANDS[1:]
+
+
+@pytest.mark.parametrize(
+    "refusal", [{"kind": FailureKind.VERSION_NOT_ACTIVE}, {"kind": FailureKind.OVERLOADED, "detail": CACHED_RESULTS}]
+)
+def test_commands_pass_a_probe_that_is_refused_again_and_again(refusal):
+    """One of its tries was lost, so it goes on until its deadline."""
+    model, _ = paused()
+    model.failures = [refusal] * 1000 + [{"kind": FailureKind.CONNECTION_LOST}]
+    model.run(3.0)
+    assert {request.batch.commands[0] for request in proposals(model)[len(COMMANDS) :]} == set(COMMANDS)
+
+
+def test_cancelled_command_frees_its_room_during_the_pause():
+    """Calls of the store need that room."""
+    model, _ = paused()
+    waiter = Future()
+    model.protocol.propose([b"cancelled"], deadline=30.0, waiters=[waiter])
+    waiter.cancel()
+    model.run(1.5)
+    assert model.protocol.pending == len(COMMANDS)

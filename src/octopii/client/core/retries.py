@@ -123,8 +123,13 @@ class RetryPolicy:
         """Send the oldest paused command again, unless the last probe has had no reply yet."""
         paused = self._calls.paused
         paused.until = now + PAUSE_RETRY_SECONDS
-        if paused.probe is not None:
-            return
+        if paused.probe is None:
+            self._send_probe(paused)
+        for call in [call for call in paused.calls if any(map(is_cancelled, call.waiters or ()))]:
+            del paused.calls[call]
+            self._calls.waiting.append(call)  # `BatchBuilder` drops its cancelled commands, and pauses the rest again
+
+    def _send_probe(self, paused: PausedCommands) -> None:
         # These go first. They hold the session's window in place, so new numbers for each probe would fill it.
         paused.batches = _still_waiting(paused.batches)
         if paused.batches:
@@ -204,6 +209,8 @@ class RetryPolicy:
 
     def _handle_batch_failure(self, batch: PendingBatch, failure: Failure, now: float) -> None:
         kind = failure.kind
+        if failure.detail != PAUSED and self._calls.paused.probe in batch.calls:
+            self.end_pause()  # the probe may be refused until its deadline, for a reason that concerns only itself
         if kind is FailureKind.SESSION_EXPIRED and self._batches.session is batch.session:
             self._batches.session = None
         if kind is FailureKind.OVERLOADED and failure.detail == CACHED_RESULTS:
