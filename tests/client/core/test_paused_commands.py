@@ -104,3 +104,11 @@ def test_cancelled_command_frees_its_room_during_the_pause():
     waiter.cancel()
     model.run(1.5)
     assert model.protocol.pending == len(COMMANDS)
+
+
+def test_commands_keep_their_order_if_the_session_expires_during_the_pause():
+    """That failure does not show that the pause has ended."""
+    model, _ = paused()
+    model.failures[3:] = [{"kind": FailureKind.SESSION_EXPIRED}]
+    model.run(3.0)
+    assert model.applied == COMMANDS

@@ -209,8 +209,6 @@ class RetryPolicy:
 
     def _handle_batch_failure(self, batch: PendingBatch, failure: Failure, now: float) -> None:
         kind = failure.kind
-        if failure.detail != PAUSED and self._calls.paused.probe in batch.calls:
-            self.end_pause()  # the probe may be refused until its deadline, for a reason that concerns only itself
         if kind is FailureKind.SESSION_EXPIRED and self._batches.session is batch.session:
             self._batches.session = None
         if kind is FailureKind.OVERLOADED and failure.detail == CACHED_RESULTS:
@@ -232,6 +230,8 @@ class RetryPolicy:
             self._renumber(batch, failure)
         else:
             self._fail_callers(batch, failure)
+        if batch.uncertain and failure.detail != PAUSED and self._calls.paused.probe in batch.calls:
+            self.end_pause()  # such a probe is repeated until its deadline, even if the refusal concerns only itself
 
     def _renumber(self, batch: PendingBatch, failure: Failure) -> None:
         """Requeue the calls of a batch that was certainly not applied. Each gets its own batch if that may help."""
