@@ -15,6 +15,12 @@ def test_receipts_replace_results_only_in_their_window(seed):
 
 
 @pytest.mark.slow
+def test_halted_leader_hands_over_to_a_member_that_serves_again():
+    """With this seed, the leader has blamed that member while both were halted, and no majority can correct it."""
+    UndeclaredChanges(258453310, "receipts").run()
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", sample(range(100, 130), 101, integration=(102, 103)))
 def test_verdicts_replace_no_result(seed):
     """After the operator's remedy, all nodes serve again."""
