@@ -7,8 +7,8 @@ import pytest
 
 from octopii import sql
 from octopii.sql.client import sender
-from octopii.sql.engine.database import MAX_RECURSION_DEPTH
 from octopii.sql.engine.quick_rules import QuickRules
+from octopii.sql.engine.recursion import MAX_RECURSION_DEPTH
 from octopii.sql.flags import encode_flags
 from octopii.sql.messages import Counters, Execute, Failure, Statement, encode
 from octopii.testing.cluster import LocalCluster

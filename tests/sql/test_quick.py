@@ -26,6 +26,7 @@ from octopii.sql.messages import (
 )
 from octopii.store.messages import GetKey
 from octopii.testing.cluster import LocalCluster
+from octopii.wire.access import ClientRole
 from octopii.wire.requests import Consistency, StoreQuery
 from tests.sql.member import SEED, Member
 from tests.waiting import wait_until
@@ -302,12 +303,12 @@ def test_node_whose_tick_is_due_answers_nothing_by_itself(tmp_path):
 
     def ask(driver):
         driver._next_tick = 0.0
-        return driver.transport.answer_at_once(request)
+        return driver.transport.answer_at_once(request, ClientRole.READ)
 
     request = StoreQuery(request_id=1, consistency=Consistency.STALE, commands=[encode(GetKey("a"))])
     with LocalCluster(KvStateMachine, nodes=1, directory=tmp_path) as cluster:
         on_driver = cluster.leader._thread.run_on_driver
-        wait_until(lambda: on_driver(lambda driver: driver.transport.answer_at_once(request)))
+        wait_until(lambda: on_driver(lambda driver: driver.transport.answer_at_once(request, ClientRole.READ)))
         assert on_driver(ask) is None
 
 

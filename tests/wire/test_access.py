@@ -19,7 +19,7 @@ def test_every_request_has_a_role() -> None:
 def test_a_role_includes_the_ones_before_it(role: ClientRole) -> None:
     """A client may make the requests of its own role and of lower ones. The error names the needed role."""
     for request in REQUESTS:
-        error, needed = check_role(request, role, "client-web"), REQUIRED_ROLES[type(request)]
+        error, needed = check_role(request, role, "client-web", lambda _: False), REQUIRED_ROLES[type(request)]
         if needed <= role:
             assert error is None
         else:

@@ -16,7 +16,7 @@ from octopii.typed import command_table
 from octopii.typed.call_marks import split_checked
 from octopii.typed.classes import ClassInfo, describe_classes
 from octopii.typed.commands import CommandTable
-from octopii.typed.parts import inner_state_machines
+from octopii.typed.parts import inner_state_machines, routed_parts, write_detector
 from octopii.version import CLUSTER_VERSION
 
 
@@ -52,6 +52,12 @@ class Program(msgspec.Struct, frozen=True, kw_only=True):
     """Checks the types of callers; None if there are no typed classes."""
     cleanup: CleanupCommands | tuple[()] = ()
     """The commands that pass while the cluster's memory or disks are full."""
+    write_detectors: dict[bytes, Callable[[bytes], bool]] = {}
+    """Those of the databases, by the prefix of their part."""
+
+    def tries_write(self, query: bytes) -> bool:
+        """Whether a query is the trial of an SQL write."""
+        return any(detect(query.removeprefix(prefix)) for prefix, detect in self.write_detectors.items())
 
     def command_guard(
         self, active_version: Callable[[], int], cluster_version: Callable[[], int]
@@ -93,5 +99,8 @@ def describe_program(state_machine: StateMachine, *, renamed_from: str = "") -> 
         runtime=(f"py{sys.version_info.major}.{sys.version_info.minor}", *sorted(libraries - {""})),
         shapes=shapes,
         cleanup=CleanupCommands(state_machine),
+        write_detectors={
+            prefix.encode(): detect for prefix, part in routed_parts(state_machine) if (detect := write_detector(part))
+        },
         callers=None if shapes is None else CallerChecks(state_machine, shapes.factory_fields),
     )

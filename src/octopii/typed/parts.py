@@ -1,7 +1,7 @@
 """Finds the state machines inside composites and wrappers."""
 
 import functools
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 
 from octopii.state_machine import StateMachine, unwrap
 
@@ -19,6 +19,12 @@ def inner_state_machines(_state_machine: StateMachine) -> Mapping[str, StateMach
 def is_database(_state_machine: StateMachine) -> bool:
     """Whether this is a state machine of `octopii.sql`, which registers here. Its calls need not name their part."""
     return False
+
+
+@functools.singledispatch
+def write_detector(_state_machine: StateMachine) -> Callable[[bytes], bool] | None:
+    """Return what recognises the queries that try a write; None if there are none. Any thread may call that."""
+    return None
 
 
 @functools.singledispatch

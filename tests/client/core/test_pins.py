@@ -5,7 +5,7 @@ import random
 import pytest
 
 from octopii.client.core.pins import Pin
-from octopii.client.core.protocol import ClientProtocol, Connect, Disconnect, SendRequests
+from octopii.client.core.protocol import ClientProtocol, Connect, Disconnect, FailedCall, SendRequests
 from octopii.wire.requests import Consistency, Failure, FailureKind, LeaderHint, QueryReply
 
 
@@ -52,3 +52,23 @@ def test_a_pin_does_not_wait_for_a_node_that_is_lost(loss: str) -> None:
     else:
         protocol.receive("follower", Failure(request_id=request_id, kind=FailureKind.SHUTTING_DOWN, leader=2), 1.0)
     assert [action.address for action in protocol.poll(2.0) if isinstance(action, SendRequests)] == ["leader"]
+
+
+def test_pinned_query_reaches_no_third_node_after_two_have_crashed():
+    """It may be what ends them."""
+    protocol = ClientProtocol(["a", "b", "c"], rng=random.Random(1))
+    protocol.query([b"q"], consistency=Consistency.STALE, deadline=100.0, pin=Pin())
+    crashed, errors = [], []
+    for now in range(20):
+        for action in protocol.poll(now):
+            if isinstance(action, Connect) and action.address in crashed:
+                protocol.disconnected(action.address, now=now)
+            elif isinstance(action, Connect):
+                protocol.connected(action.address, node_id=ord(action.address), now=now)
+            elif isinstance(action, SendRequests):
+                crashed.append(action.address)
+                protocol.disconnected(action.address, now=now)
+            elif isinstance(action, FailedCall):
+                errors.append(action.error)
+    assert len(crashed) == 2
+    assert "no further node" in str(*errors)

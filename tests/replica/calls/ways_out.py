@@ -15,6 +15,7 @@ from octopii.state_machine import environment_of
 from octopii.store.messages import FIRST_CLIENT_LEASE, GetKey, encode
 from octopii.version import CLUSTER_VERSION
 from octopii.wire import requests
+from octopii.wire.access import ClientRole
 from octopii.wire.entries import CommandBatch, CompareDigests, WaitingClaim
 from octopii.wire.handshake import hash_names
 from octopii.wire.requests import Consistency
@@ -273,7 +274,9 @@ def shortcut(shop):
     node = shop.node
     shop.request = requests.StoreQuery(request_id=1, consistency=Consistency.STALE, commands=[encode(GetKey("a"))])
     with mock.patch("octopii.node.shortcut.boot_time", return_value=node.now):
-        shop.replies = [Shortcut(node.replica, node.applier, is_idle=lambda: True).answer(shop.request)]
+        shop.replies = [
+            Shortcut(node.replica, node.applier, is_idle=lambda: True).answer(shop.request, ClientRole.READ)
+        ]
 
 
 def claim(shop):

@@ -4,6 +4,8 @@ leader      also runs trials, rollbacks, reads and quick statements
 follower    gets only the commands
 restarted   gets only the commands, and is restored from its snapshot at random
 plain       has a new connection for each transaction, so it remembers nothing
+
+An error that would halt a member is an `OSError`, which nothing here catches.
 """
 
 import random
@@ -15,7 +17,7 @@ import apsw
 from octopii.machine_api.quick import query_quickly
 from octopii.sql import pages, uploads
 from octopii.sql.client.open_transaction import OpenTransaction
-from octopii.sql.engine import database, quick, reads
+from octopii.sql.engine import database, quick, reads, recursion
 from octopii.sql.flags import FLAGS, LIKE_FLAG, QUERY_ONLY, encode_flags, split_flags
 from octopii.sql.messages import (
     Applied,
@@ -76,7 +78,7 @@ class _PlainTransaction:
             self.connection.execute(f"PRAGMA {name}={name in flags}")
         self._flags = flags
         # Older versions of SQLite keep the rows that a statement has written before it reaches this limit.
-        depth = database.MAX_RECURSION_DEPTH if "recursive_triggers" in flags else 1000
+        depth = recursion.MAX_RECURSION_DEPTH if "recursive_triggers" in flags else 1000
         self.connection.limit(apsw.SQLITE_LIMIT_TRIGGER_DEPTH, depth)
         try:
             rows = [self.connection.execute(text, each).fetchall() for each in statement.parameters]
@@ -149,7 +151,7 @@ class Comparison:
         turn = rng.choices([self._turn.lease, 0, None], [6, 3, 1])[0]  # locking, optimistic, and release 1.0
         print(f"BEGIN with turn={turn}, foreign_keys={self._foreign_keys}")
         with self._begin_plain() as plain:
-            if rng.random() < 0.2:
+            if rng.random() < max(topic.autocommit_rate for topic in self._topics):
                 self._execute(texts[0], turn, plain)
             else:
                 self._try_and_end(texts, turn, plain)
@@ -190,7 +192,11 @@ class Comparison:
 
     def _execute(self, sql, turn, plain):
         statement = self._draw(sql, is_first=True)
-        result = self._apply(Execute([statement], self._foreign_keys, turn))
+        result = self._apply(Execute([statement], self._foreign_keys, turn, has_budget=turn is not None))
+        if result == NeedsTry():
+            self.counts["NeedsTry"] += 1
+            self._try_and_end([sql], turn, plain)
+            return
         if isinstance(sql, Special):
             plain.follow(sql, statement, result)
             plain.run(Statement("COMMIT"))

@@ -1,6 +1,7 @@
 """SQL has the same results whatever a member's connections have run before, and those of plain SQLite."""
 
 import ast
+import dataclasses
 import os
 import random
 import subprocess
@@ -75,8 +76,25 @@ def test_short_function_has_the_same_result_on_either_thread(tmp_path, name):
 def test_comparison_takes_every_way(tmp_path):
     """Otherwise its agreement would prove little."""
     assert set(compare(tmp_path, 0, ["limits"], rounds=6).counts) == {
-        "Execute", "Commit", "Upload", "Result", "PagedResult", "Failure", "quick Read", "quick Continue",
+        "Execute", "Commit", "Upload", "NeedsTry", "Result", "PagedResult", "Failure", "quick Read", "quick Continue",
     }  # fmt: skip
+
+
+CAPPED = """
+import pathlib, resource, sys, pytest
+from tests.sql.differential.comparison import Comparison, lower_limits
+resource.setrlimit(resource.RLIMIT_DATA, (300 << 20, 300 << 20))
+lower_limits(pytest.MonkeyPatch())
+comparison = Comparison(pathlib.Path(sys.argv[1]), 0, ["mistakes", "triggers"])
+comparison.run(transactions=200)
+assert comparison.counts["NeedsTry"] > 10
+"""
+
+
+@pytest.mark.integration
+def test_mistakes_halt_no_member_with_little_memory(tmp_path):
+    """The cap needs a process of its own."""
+    assert subprocess.run([sys.executable, "-c", CAPPED, tmp_path], cwd=ROOT, check=False).returncode == 0
 
 
 def test_workloads_have_every_kind_of_virtual_table():
@@ -89,16 +107,20 @@ def test_workloads_have_every_kind_of_virtual_table():
 REPLAY = """
 import ast, sys, octopii.version
 from tests.sql.differential.members import replay
-assert octopii.version.CLUSTER_VERSION == 5
-print([replay(log, 5) for log in ast.literal_eval(sys.stdin.read())])
+assert octopii.version.CLUSTER_VERSION == {version}
+print([replay(log, {version}) for log in ast.literal_eval(sys.stdin.read())])
 """
 
 
 @pytest.mark.integration
-def test_cluster_version_5_replays_as_in_release_1_4(tmp_path, monkeypatch):
+@pytest.mark.parametrize(("release", "version"), [("1.4", 5), ("1.5", 6)])
+def test_earlier_cluster_version_replays_as_in_its_release(tmp_path, monkeypatch, release, version):
     """That includes the results that depend on what the connection has run."""
-    require_history("1.4")
-    unpack_source("1.4", tmp_path)
+    require_history(release)
+    unpack_source(release, tmp_path)
+    mistakes = TOPICS["mistakes"]
+    harmless = [sql for sql in mistakes.actions if "FROM area" not in sql]  # the others halt these releases
+    monkeypatch.setitem(TOPICS, "mistakes", dataclasses.replace(mistakes, actions=harmless))
     logs = [  # version 5 refuses a statement with a new flag, so most topics go without them
         compare(tmp_path, seed, [topic], rounds=4, has_new_flags=topic in ("triggers", "renames")).log
         for seed, topic in enumerate(TOPICS)
@@ -106,7 +128,8 @@ def test_cluster_version_5_replays_as_in_release_1_4(tmp_path, monkeypatch):
     monkeypatch.undo()
 
     environment = os.environ | {"PYTHONPATH": os.pathsep.join([str(tmp_path), str(ROOT)])}
-    output = subprocess.check_output([sys.executable, "-c", REPLAY], input=repr(logs), env=environment, text=True)
+    program = REPLAY.format(version=version)
+    output = subprocess.check_output([sys.executable, "-c", program], input=repr(logs), env=environment, text=True)
     released = ast.literal_eval(output)
-    assert [replay(log, 5) for log in logs] == released
-    assert [replay(log, 6) for log in logs] != released
+    assert [replay(log, version) for log in logs] == released
+    assert [replay(log, version + 1) for log in logs] != released

@@ -42,6 +42,7 @@ class Topic:
     actions: list[str | tuple[str, ...]]
     flag_rate: float = 0.01
     """The chance that a flag of the connection changes before a statement."""
+    autocommit_rate: float = 0.2
 
 
 def draw_parameters(rng, sql):
@@ -350,6 +351,34 @@ _BUILT_IN_TABLES = Topic(
     ],
 )
 
+_MISTAKES = Topic(
+    [
+        "CREATE TABLE taxi (id INTEGER PRIMARY KEY, x)",
+        "CREATE TABLE trip (n)",
+        "CREATE TABLE fare (n)",
+        f"CREATE TABLE street AS {_COUNT.replace(':rows', '200')} SELECT i FROM n",
+        "CREATE VIEW crossing AS SELECT a.i FROM street a, street b",
+        "CREATE VIRTUAL TABLE area USING rtree(id, low, high)",
+        "CREATE VIRTUAL TABLE sign USING fts5(a)",
+        "CREATE TRIGGER moved AFTER UPDATE ON taxi BEGIN UPDATE area SET high = new.x + 9 WHERE id = new.id; END",
+        "CREATE TRIGGER billed AFTER INSERT ON trip BEGIN "
+        "INSERT INTO fare SELECT sum(i) FROM (SELECT i FROM crossing LIMIT new.n); END",
+        "INSERT INTO taxi VALUES (1, 1), (2, 2)",
+        "INSERT INTO area SELECT id, x, x FROM taxi",
+    ],
+    [
+        "UPDATE taxi SET x = :id WHERE id = (SELECT id FROM area WHERE low > 0 LIMIT 1)",
+        "UPDATE area SET high = 20 + :id WHERE id = (SELECT id FROM area WHERE low > 0 LIMIT 1)",
+        Special("REPLACE INTO trip VALUES (:rows + :rows2)"),
+        Special("REPLACE INTO fare SELECT length(json_group_array(i)) FROM (SELECT i FROM crossing LIMIT :rows)"),
+        Special(f"{_COUNT} INSERT INTO fare SELECT max(i) FROM n"),
+        Special("REPLACE INTO sign (rowid, a) SELECT i, :word FROM crossing LIMIT :rows / 8"),
+        Special("REPLACE INTO area SELECT i + 9, i, i FROM crossing LIMIT :rows / 8"),
+        "UPDATE sign SET a = :word WHERE rowid = (SELECT rowid FROM sign(:word2) LIMIT 1)",
+    ],
+    autocommit_rate=0.8,
+)
+
 TOPICS = {
     "foreign keys": _FOREIGN_KEYS,
     "constraints": _CONSTRAINTS,
@@ -376,4 +405,5 @@ TOPICS = {
         "geopoly_regular(:id2, 0, 1, :id3 + 1)",
         "geopoly_overlap(_shape, geopoly_regular(:id, 0, 1, 4))",
     ),
+    "mistakes": _MISTAKES,
 }

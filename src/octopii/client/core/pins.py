@@ -8,11 +8,21 @@ from octopii.client.core.batch_size import BatchSize
 from octopii.client.core.session import PendingCall, PendingRequest
 from octopii.wire.requests import Query, Request
 
+MAX_LOST_NODES = 2
+"""Nodes that may go down while they have such a query. It may be what ends them, so no further node gets it."""
+
 
 class Pin:
     """Pass it with several queries: the reply to the first one chooses the node of the others. Drop it afterwards."""
 
     address: str = ""
+    lost_nodes: frozenset[str] = frozenset()
+    """The addresses whose connections have broken while they had one of the queries."""
+
+    @property
+    def is_given_up(self) -> bool:
+        """Whether the query must not be sent again."""
+        return len(self.lost_nodes) >= MAX_LOST_NODES
 
     def is_needed(self, result: bytes) -> bool:
         """Whether queries follow this first result. If not, a spare connection may leave the pin without a node."""

@@ -31,7 +31,7 @@ try was lost. This table shows what each failure causes (`tests/wire/test_call_f
 
 A failure to open a session fails calls only for NOT_APPLIED, PERMISSION_DENIED, and refusals to a node's own
 calls. Otherwise the client asks again. A broken connection is a CONNECTION_LOST for everything in flight on it,
-except that the client dials the next address at once.
+except that the client dials the next address at once, and gives up an SQL statement after `MAX_LOST_NODES`.
 """
 
 from octopii.client.core.batching import BatchBuilder
@@ -39,6 +39,7 @@ from octopii.client.core.failures import format_reasons, lost_before, may_pass_a
 from octopii.client.core.inflight import InflightRequests
 from octopii.client.core.limits import ClientLimits
 from octopii.client.core.pending_calls import PendingCalls
+from octopii.client.core.pins import PinnedQuery
 from octopii.client.core.session import (
     PausedCommands,
     PendingBatch,
@@ -118,6 +119,21 @@ class RetryPolicy:
             elif not isinstance(pending, PendingSessionOpen):  # `BatchBuilder` resends it when a call needs a session
                 self._inflight.submit(pending)
                 self.has_retries = True
+
+    def retry_after_break(self, lost: list[PendingSend]) -> None:
+        """Like `retry`, for the requests of a connection that has broken, as when its node crashes."""
+        for pending in lost:
+            if type(pending) is PinnedQuery:
+                pending.pin.lost_nodes |= {pending.address}
+                if pending.pin.is_given_up:
+                    text = (
+                        f"the connections to {' and '.join(sorted(pending.pin.lost_nodes))} broke during this "
+                        "statement, so no further node gets it; before you repeat it, check whether it has exhausted "
+                        "the memory of these nodes"
+                    )
+                    self._calls.fail(pending.call, ConnectionLost(text))
+                    continue
+            self.retry([pending])
 
     def probe_pause(self, now: float) -> None:
         """Send the oldest paused command again, unless the last probe has had no reply yet."""

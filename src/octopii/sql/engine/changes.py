@@ -5,12 +5,15 @@ which rows are deleted. SQLite does not report the rows of `CREATE TABLE ... AS`
 apsw has no values for a table with a virtual generated column.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 import apsw
 import msgspec
 from xxhash import xxh3_64_intdigest
+
+LARGE_ROW_BYTES = 4 << 10
+"""For smaller rows, a limit on steps or on depth is also one on bytes."""
 
 _INTEGER_LIMIT = 2.0**63
 """Whole numbers below it count as integers, because some versions of SQLite report them so in a REAL column."""
@@ -21,9 +24,11 @@ _encode = msgspec.msgpack.Encoder().encode
 class RowChanges:
     """Adds up the hashes of the rows that one connection changes."""
 
-    def __init__(self) -> None:
+    def __init__(self, on_large_row: Callable[[int, int], None]) -> None:
+        """`on_large_row` gets the bytes of such a row, and the depth of the trigger that writes it."""
         if not hasattr(apsw, "PreUpdate"):
             raise OSError("this apsw cannot report changed rows (preupdate_hook): install 3.50.3 or newer from PyPI")
+        self._on_large_row = on_large_row
         self.is_strict: bool = False
         """Whether `ordered` is computed."""
         self.ignored_tables: set[str] = set()
@@ -69,7 +74,10 @@ class RowChanges:
                 int(each) if type(each) is float and each.is_integer() and abs(each) < _INTEGER_LIMIT else each
                 for each in values
             ])  # fmt: skip
-        self.total += xxh3_64_intdigest(_encode((table, kind, row_id, values)))
+        encoded = _encode((table, kind, row_id, values))
+        self.total += xxh3_64_intdigest(encoded)
+        if len(encoded) >= LARGE_ROW_BYTES:
+            self._on_large_row(len(encoded), row.depth)
         if self.is_strict:
             self._add_in_order(row)
 

@@ -23,6 +23,7 @@ AUTOMERGE_ROW_ID: Final = 2
 """The row of the table NAME_stat in which FTS3 and FTS4 store their only setting."""
 
 _LOADED_ON_DEMAND: Final = "SELECT name FROM sqlite_schema WHERE type IN ('table', 'view') AND rootpage = 0"
+_VIEWS_AND_TRIGGERED: Final = "SELECT tbl_name FROM sqlite_schema WHERE type IN ('trigger', 'view')"
 
 
 class ConnectionState:
@@ -45,6 +46,21 @@ class ConnectionState:
         self._watched_tables: set[str] = set()  # a write to one of them changes the settings in memory
         for name in self.shadow_tables:
             self._watch(name)
+        self.indirect_tables: Final = self._find_indirect_tables()
+        """In lower case, the views, and the tables whose writes can fire a trigger, also through foreign keys."""
+
+    def _find_indirect_tables(self) -> set[str]:
+        found: set[str] = set()
+        names = [name for (name,) in self._query(_VIEWS_AND_TRIGGERED)]
+        while names:
+            name = names.pop()
+            if name not in found:
+                found.add(name)
+                keys = self._query(f"PRAGMA foreign_key_list({_quote(name)})")
+                for _, _, parent, _, _, on_update, on_delete, _ in keys:
+                    if {on_update, on_delete} - {"NO ACTION", "RESTRICT"}:
+                        names.append(parent)
+        return {name.lower() for name in found}
 
     def _watch(self, shadow_table: str) -> None:
         owner, _, kind = shadow_table.rpartition("_")

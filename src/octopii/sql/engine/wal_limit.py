@@ -46,6 +46,12 @@ class WalLimit:
                 self._reads -= 1
                 self._changed.notify_all()
 
+    def trim(self, max_bytes: int) -> None:
+        """Empty a log that a failed trial has left above this size. SQLite would keep it until many commits later."""
+        with self._changed:
+            if not self._reads and self._size() > max_bytes:
+                self._empty()
+
     def _size(self) -> int:
         try:
             return os.path.getsize(f"{self._path}-wal")

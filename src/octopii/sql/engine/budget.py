@@ -1,0 +1,82 @@
+"""The work that a write may do in the log without a trial, from `SQL_GUARDS_VERSION` on.
+
+Nothing can interrupt a command, so a mistaken statement would stop all members at once. A write that exceeds its budget
+is therefore undone. Its client then tries it on one member, where it has a timeout.
+
+Only a write whose work can be out of proportion to its table has a budget. That is decided by its words and by the
+names in the schema, because SQLite's authorizer does not see a cached statement. A false match only costs a trial.
+"""
+
+from collections.abc import Set
+from functools import cached_property
+
+from octopii.sql.messages import Statement
+from octopii.sql.tokens import first_word, tokens, unquote
+
+# These decide what an entry does, so a change needs a new cluster version.
+MAX_CHECKS = 10
+"""Maximum checks of the steps, each after `STEPS_PER_CHECK`: a few milliseconds."""
+
+MAX_RECURSIVE_CHECKS = 3
+"""The same for a recursive query. The bytes of its paths grow with the square of its steps."""
+
+MAX_WRITTEN_BYTES = 32 << 20
+"""Maximum bytes of large rows, of which each takes only a few steps."""
+
+MAX_PARAMETER_SETS = 200
+"""Maximum rows of an `executemany`. An exact count of their steps would have to compile the statement for each."""
+
+
+class OverBudget(Exception):
+    """A statement needs a trial. Its transaction has to be rolled back."""
+
+
+class Budget:
+    """What one run of a statement has spent. `indirect_tables` are those of `ConnectionState`."""
+
+    def __init__(self, statement: Statement, indirect_tables: Set[str], *, is_exact: bool) -> None:
+        self._statement = statement
+        self._indirect_tables = indirect_tables
+        self._is_exact = is_exact
+        self._checks = 0
+        self._written_bytes = 0
+        self.is_spent: bool = False
+
+    @cached_property
+    def _words(self) -> set[str]:
+        """Reading these takes longer than a cheap write, so it is put off until a limit is near."""
+        return {unquote(token).lower() for token in set(tokens(self._statement.text))}
+
+    @cached_property
+    def _applies(self) -> bool:
+        if "select" in self._words:
+            return True
+        if first_word(self._statement.text) not in ("insert", "replace", "update", "delete", "with"):
+            return False
+        return {"update", "from"} <= self._words or self._is_indirect
+
+    @property
+    def _is_indirect(self) -> bool:
+        return not self._indirect_tables.isdisjoint(self._words)
+
+    def check_start(self, *, has_recursive_triggers: bool) -> None:
+        """Raise `OverBudget` if the statement must not even begin."""
+        # A recursion of triggers can exhaust the memory before the first check.
+        may_recurse = has_recursive_triggers and self._is_indirect
+        if (may_recurse or len(self._statement.parameters) > MAX_PARAMETER_SETS) and self._applies:
+            raise OverBudget
+
+    def on_steps(self) -> bool:
+        """The statement has taken `STEPS_PER_CHECK` more steps. Return whether it has to stop."""
+        self._checks += 1
+        limit = MAX_RECURSIVE_CHECKS if {"with", "union"} <= self._words else MAX_CHECKS
+        if not self._is_exact:
+            limit //= 2  # so that what passes here also passes on a member that counts exactly
+        self.is_spent |= self._checks > limit and self._applies
+        return self.is_spent
+
+    def on_large_row(self, size: int) -> bool:
+        """The statement writes a large row. Return whether it has to stop."""
+        self._written_bytes += size
+        self.is_spent |= self._written_bytes > MAX_WRITTEN_BYTES and self._applies
+        return self.is_spent
