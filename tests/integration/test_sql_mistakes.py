@@ -95,7 +95,7 @@ def test_write_of_a_reader_is_refused_before_it_runs(tmp_path, monkeypatch, part
         node_id=1, bind_addr=address, data_dir=tmp_path / "node", is_initial_leader=True, **certificates.node(1)
     )
     with (
-        BlockingNode(config, CompositeStateMachine({"db": sql.SqliteStateMachine()})) as node,
+        BlockingNode(config, CompositeStateMachine({"db": sql.SqliteStateMachine})) as node,
         BlockingClient(address, **certificates.client("client-reader", ClientRole.READ)) as client,
     ):
         sql.connect(node, autocommit=True).executescript("CREATE TABLE t (n); INSERT INTO t VALUES (0)")
