@@ -301,6 +301,20 @@ def test_commands_keep_their_order_if_the_connection_breaks_before_a_pause(seed)
     assert is_in_order(commands)
 
 
+@pytest.mark.parametrize("seed", [4, 9])
+def test_writes_keep_their_order_if_a_throttled_client_reconnects_to_a_follower(seed):
+    """It moves on to the leader before that follower has said that it throttles them too."""
+    loaded = LoadedCluster(seed)
+    client = loaded.client()
+    for _ in range(60):
+        loaded.write(client)
+    writes = loaded.offer(end_lease, [client], 500, 0.2, after=0.45)
+    loaded.world.at(0.5, client.break_connections)
+    loaded.world.run(4)
+    assert not failures(writes)
+    assert writes == sorted(writes, key=lambda call: call.ended_at)
+
+
 def test_writes_to_the_store_go_on_in_a_long_pause_after_a_broken_connection():
     """The resent commands keep their numbers. New numbers for the others in each round would fill the window."""
     loaded = LoadedCluster()

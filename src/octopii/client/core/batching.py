@@ -62,7 +62,7 @@ class BatchBuilder:
             if not self._pending_session.request_id:
                 self._inflight.submit(self._pending_session)
             return
-        if self._inflight.throttled_at and self.would_overtake:
+        if self._inflight.was_throttled and self.would_overtake:
             return
         if now < self._inflight.throttled_until and self._lingers(session, now):
             return
@@ -81,11 +81,11 @@ class BatchBuilder:
 
     @property
     def would_overtake(self) -> bool:
-        """Whether earlier commands are still throttled at a node that the client has left."""
-        address = self._inflight.throttled_at
-        if self.session is None or address == self._inflight.endpoints.current:
+        """Whether earlier commands may still be throttled at a node that the client has left."""
+        if self.session is None or not (self._inflight.was_throttled and self._inflight.endpoints.draining):
             return False
-        return any(batch.request_id and batch.address == address for batch in self.session.open_batches.values())
+        current = self._inflight.endpoints.current
+        return any(batch.request_id and batch.address != current for batch in self.session.open_batches.values())
 
     def _take_calls(self, session: ClientSession) -> list[PendingCall]:
         """Take the calls of the next batch from the queue; returns none while the window is full."""

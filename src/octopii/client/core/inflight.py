@@ -108,8 +108,8 @@ class InflightRequests:
         """By request id, the subscriptions that a node serves."""
         self.overdue: Final[set[int]] = set()
         """The request ids of the queries that move as soon as the client uses another node."""
-        self.throttled_at: str = ""
-        """The address of the last node that has throttled commands."""
+        self.was_throttled: bool = False
+        """Whether any node has throttled commands of this client."""
         self.throttled_until: float = -math.inf
         self._outage = OutageWarning(warn)
         self._pins: WeakSet[Pin] = WeakSet()  # those whose connection is open
@@ -324,7 +324,7 @@ class InflightRequests:
             if pending := self._outstanding.get(reply.request_id):
                 self._silent_since[address] = now  # the node still owes its reply
                 if type(pending) is PendingBatch:
-                    self.throttled_at = address
+                    self.was_throttled = True
                     self.throttled_until = now + THROTTLED_SECONDS
         elif isinstance(reply, MemberAddresses):
             self.endpoints.members = reply.addresses[:MAX_DISCOVERED_ADDRESSES]
