@@ -7,7 +7,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from octopii import CommandError, Config, TypedStateMachine, command, query
+from octopii import CommandError, TypedStateMachine, command, query
 from octopii.cli.http import http_server
 from octopii.http import HttpServer, admission
 from octopii.http.calls import JsonMethod
@@ -165,9 +165,8 @@ def test_with_tls_calls_need_a_certificate_with_the_role(
 ) -> None:
     """Probes and metrics need none. A client may do what its role permits; a node's certificate is none of a client."""
     certificates = Certificates(tmp_path / "certificates")
-    node = octopii_cluster(Shop, nodes=1).nodes[1]
-    config = Config(**certificates.node(1))
-    server = http_server(node, config, "127.0.0.1:0")
+    node = octopii_cluster(Shop, nodes=1, **certificates.node(1)).nodes[1]
+    server = http_server(node, "127.0.0.1:0")
     with server as running:
         assert running is not None
 

@@ -10,7 +10,7 @@ import pytest
 from starlette.applications import Starlette
 
 import octopii.http
-from octopii import BlockingNode, Config
+from octopii import BlockingNode
 from octopii.cli.http import http_server
 from octopii.http import HttpServer, admission, application, connection
 from octopii.machines import KvStateMachine
@@ -20,6 +20,7 @@ from tests.http.asgi_servers import mounted, serving
 from tests.http.event_streams import Events
 from tests.http.raw_clients import Clients, put_head, read_all
 from tests.http.requests import problem, request
+from tests.http.secure_nodes import secure_node
 from tests.node.certificates import Certificates
 from tests.waiting import wait_until
 
@@ -153,13 +154,13 @@ def test_a_body_that_is_not_whole_is_not_applied(node: BlockingNode, monkeypatch
     assert node.kv.get("a") is None
 
 
-def test_large_bodies_pass_through_tls(node: BlockingNode, tmp_path) -> None:
+def test_large_bodies_pass_through_tls(tmp_path) -> None:
     """TLS has buffers of its own, which have to follow when the connection stops and resumes reading."""
     certificates, value = Certificates(tmp_path / "certificates"), "0123456789" * 50_000
     context = ssl.create_default_context(cafile=certificates.ca)
     context.check_hostname = False
     context.load_cert_chain(*certificates.issue("client-a", role=ClientRole.WRITE))
-    with http_server(node, Config(**certificates.node(1)), "127.0.0.1:0") as server:
+    with secure_node(certificates) as node, http_server(node, "127.0.0.1:0") as server:
         assert request(server.url, "/v1/kv/a", method="PUT", body=value.encode(), tls=context).status == 200
         assert request(server.url, "/v1/kv/a", tls=context).json["value"] == value
         assert request(server.url, "/v1/kv/a", method="PUT", body=5 * value.encode(), tls=context).status == 413

@@ -9,25 +9,28 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from octopii import Config
 from octopii.cli.http import http_server
 from octopii.http import server
-from octopii.machines import KvStateMachine
 from octopii.wire.access import ClientRole
 from tests.http.raw_clients import LARGE, put_head
 from tests.http.requests import TIMEOUT_SECONDS
+from tests.http.secure_nodes import secure_node
 from tests.node.certificates import Certificates
 
 
 @pytest.mark.slow_variants
 @pytest.mark.parametrize("fault", ["revoked", "expired"])
-def test_requests_in_progress_end_with_their_certificate(octopii_cluster, tmp_path, monkeypatch, fault: str) -> None:
+def test_requests_in_progress_end_with_their_certificate(tmp_path, monkeypatch, fault: str) -> None:
     """A watch and an upload are disconnected. The watch of another client continues."""
     monkeypatch.setattr(server, "WATCH_SECONDS", 0.02)
-    node, certificates = octopii_cluster(KvStateMachine, nodes=1).nodes[1], Certificates(tmp_path / "certificates")
+    certificates = Certificates(tmp_path / "certificates")
     days = {"client-former": 30, "client-web": 60}
     files = {name: certificates.issue(name, role=ClientRole.WRITE, days=count) for name, count in days.items()}
-    with http_server(node, Config(**certificates.node(1)), "127.0.0.1:0") as running, contextlib.ExitStack() as opened:
+    with (
+        secure_node(certificates) as node,
+        http_server(node, "127.0.0.1:0") as running,
+        contextlib.ExitStack() as opened,
+    ):
 
         def connect(name: str) -> http.client.HTTPSConnection:
             context = ssl.create_default_context(cafile=certificates.ca)
@@ -49,7 +52,9 @@ def test_requests_in_progress_end_with_their_certificate(octopii_cluster, tmp_pa
         if fault == "revoked":
             certificates.revoke("client-former")
         else:
-            monkeypatch.setattr("octopii.cli.http.time", SimpleNamespace(time=lambda: time.time() + 45 * 86_400))
+            monkeypatch.setattr(
+                "octopii.node.certificate.time", SimpleNamespace(time=lambda: time.time() + 45 * 86_400)
+            )
         assert upload.sock.recv(100) == b""
         node.kv.put("a", "secret")
         assert any(b"secret" in line for line in other)

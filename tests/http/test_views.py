@@ -12,7 +12,7 @@ import pytest
 from starlette.applications import Starlette
 
 import octopii.http
-from octopii import BlockingWorker, Config, JobFailed, NoLeader, task
+from octopii import BlockingWorker, JobFailed, NoLeader, task
 from octopii.cli.http import http_server
 from octopii.client.api.jobs import Job
 from octopii.http import HttpServer, admission
@@ -24,6 +24,7 @@ from octopii.store.messages import MAX_LISTED_LOCKS, MAX_LISTED_PER_LOCK
 from octopii.wire.access import ClientRole
 from tests.http.asgi_servers import serving
 from tests.http.requests import problem, request
+from tests.http.secure_nodes import secure_node
 from tests.http.view_requests import JSON, get, post
 from tests.node.certificates import Certificates
 
@@ -194,21 +195,24 @@ def test_every_view_is_a_call(node, url, monkeypatch):
 
 
 @pytest.mark.parametrize(("insecure_views", "expected"), [(False, ({403}, {403})), (True, ({200, 404}, {200}))])
-def test_without_tls_other_hosts_get_the_views_only_if_that_was_chosen(node, monkeypatch, insecure_views, expected):
+def test_without_tls_other_hosts_get_the_views_only_if_that_was_chosen(
+    octopii_cluster, monkeypatch, insecure_views, expected
+):
     """`--insecure` opens what it opened in release 1.1, which had no arguments of jobs and no tracebacks."""
     listen = socket.create_server
     monkeypatch.setattr(socket, "create_server", lambda _, **options: listen(("127.0.0.1", 0), **options))
-    with http_server(node, Config(insecure=True), "0.0.0.0:0", insecure_views=insecure_views) as server:
+    node = octopii_cluster(None, nodes=1, insecure=True).nodes[1]
+    with http_server(node, "0.0.0.0:0", insecure_views=insecure_views) as server:
         assert statuses(server.url) == expected
         assert ("--insecure-views" in get(server.url, "access").json.get("detail", "")) != insecure_views
         assert (get(server.url, "jobs/status").status, get(server.url, "kv/a").status) == (200, 404)
 
 
 @pytest.mark.slow
-def test_with_tls_details_need_the_role_read_and_actions_write(node, tmp_path):
+def test_with_tls_details_need_the_role_read_and_actions_write(tmp_path):
     """Without a certificate, a client gets only the status."""
     certificates = Certificates(tmp_path / "certificates")
-    with http_server(node, Config(**certificates.node(1)), "127.0.0.1:0") as server:
+    with secure_node(certificates) as node, http_server(node, "127.0.0.1:0") as server:
         for name, role, expected in (
             ("", None, ({403}, {403})),
             ("client-reader", "read", ({200, 404}, {403})),

@@ -201,7 +201,7 @@ def test_with_tls_a_key_belongs_to_the_name_in_the_certificate(tmp_path):
     """Also over HTTP. The nodes share one name, and a client cannot choose another."""
     cluster = TlsCluster(Till, directory=tmp_path, nodes=2)
     certificates = cluster.certificates = Certificates(tmp_path / "certificates")
-    with cluster, http_server(cluster.nodes[2], cluster._config(2), "127.0.0.1:0") as server:
+    with cluster, http_server(cluster.nodes[2], "127.0.0.1:0") as server:
         assert [node.call(pay("k")) for node in cluster.nodes.values()] == [1, 1]
         for expected, name in enumerate(["client-a", "client-b"], 2):
             files = certificates.client(name)

@@ -294,7 +294,7 @@ def _run(
     insecure_views: bool,
 ) -> None:
     """Start the node, watch it, and shut it down. The HTTP server runs all the time, so that probes get a reason."""
-    server = http_server(node, config, http, insecure_views=insecure_views)
+    server = http_server(node, http, insecure_views=insecure_views)
     with contextlib.ExitStack() as closing:
         if restore is not None:
             closing.callback(restore.close)
