@@ -50,3 +50,8 @@ def skip_advice(skipped: frozenset[int]) -> str:
         f". This node was started to skip {list_entries(skipped)}: keep each entry that an earlier message has "
         "told you to skip, and remove any other, because its commands may have been acknowledged"
     )
+
+
+def hidden_text_advice(exception: str) -> str:
+    """Name the class of an exception for a caller who may not see its text, which can have users' data."""
+    return f"{exception} (the node's log output has the details)"

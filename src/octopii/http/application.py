@@ -9,9 +9,9 @@
 
 The probes also answer OPTIONS, which HAProxy sends. Its default is `OPTIONS /`, so that stands for `/readyz`.
 
-These paths need no client certificate, because load balancers have none. They show no data of the state machine. The
-paths for calls are in `calls.py`, those for keys in `keys.py`, those for watches in `watches.py`, and those behind the
-views of the status page in `views.py`.
+These paths need no client certificate, because load balancers have none. They show no data of the state machine, and
+only clients that may read data get the texts of its exceptions. The paths for calls are in `calls.py`, those for keys
+in `keys.py`, those for watches in `watches.py`, and those behind the views of the status page in `views.py`.
 """
 
 from collections.abc import Callable, Mapping
@@ -21,6 +21,7 @@ from prometheus_client import CONTENT_TYPE_PLAIN_0_0_4
 from starlette.applications import Starlette
 
 from octopii import BlockingNode, OctopiiNode, ShuttingDown
+from octopii.base.advice import hidden_text_advice
 from octopii.http.admission import Admission
 from octopii.http.asgi import AnyPathMount, asgi_application
 from octopii.http.calls import CallEndpoints, Role
@@ -81,7 +82,7 @@ def create_router(
     """
     asyncio_node = node.for_asyncio() if isinstance(node, BlockingNode) else node
     watches = WatchEndpoint(asyncio_node, check_access, admission)
-    endpoints = NodeEndpoints(node, lambda: {"http_watches": watches.usage} | server_limits())
+    endpoints = NodeEndpoints(node, check_access, lambda: {"http_watches": watches.usage} | server_limits())
     calls = CallEndpoints(asyncio_node, check_access, admission)
     keys = KeyEndpoint(asyncio_node, check_access, admission)
     return Router(
@@ -105,10 +106,17 @@ def create_router(
 class NodeEndpoints:
     """What the application says about the node itself."""
 
-    def __init__(self, node: OctopiiNode | BlockingNode, http_limits: Callable[[], Limits]) -> None:
+    def __init__(
+        self,
+        node: OctopiiNode | BlockingNode,
+        check_access: Callable[[Request, Role], None],
+        http_limits: Callable[[], Limits],
+    ) -> None:
         self._node = node
+        self._check_access = check_access
         self._http_limits = http_limits
         self._reader = StatusReader(node)
+        self._reader_without_data = StatusReader(node, shows_data=False)
         self._jobs = JobReader(node.for_asyncio() if isinstance(node, BlockingNode) else node)
         self._metrics = MetricsWriter()
 
@@ -116,10 +124,11 @@ class NodeEndpoints:
         """Return the status page, or tell a load balancer whether the node can serve calls."""
         return await (self.readyz(request) if request.method == "OPTIONS" else status_page(request))
 
-    async def livez(self, _request: Request) -> Response:
+    async def livez(self, request: Request) -> Response:
         """Tell whether the process should go on. A node that waits for its cluster should: a restart does not help."""
-        if self._node.failure is not None:
-            raise Problem(503, f"node {self._node.id} has stopped: {self._node.failure}")
+        if (failure := self._node.failure) is not None:
+            reason = failure if self._may_read(request) else hidden_text_advice(type(failure).__name__)
+            raise Problem(503, f"node {self._node.id} has stopped: {reason}")
         try:
             await self._reader.read()
         except (ShuttingDown, TimeoutError):
@@ -127,20 +136,20 @@ class NodeEndpoints:
                 raise Problem(503, f"node {self._node.id} does not respond") from None
         return json_response({"live": True})
 
-    async def readyz(self, _request: Request) -> Response:
+    async def readyz(self, request: Request) -> Response:
         """Tell whether the node can serve calls."""
-        missing = missing_to_serve(await self.read_status())
+        missing = missing_to_serve(await self.read_status(request))
         if missing:
             raise Problem(503, f"node {self._node.id} is not ready: {'; '.join(missing)}", missing=missing)
         return json_response({"ready": True})
 
-    async def status(self, _request: Request) -> Response:
+    async def status(self, request: Request) -> Response:
         """Return the status."""
-        return json_response(self._with_http_limits(await self.read_status()))
+        return json_response(self._with_http_limits(await self.read_status(request)))
 
-    async def jobs(self, _request: Request) -> Response:
+    async def jobs(self, request: Request) -> Response:
         """Return the queues and schedules."""
-        report = await self._jobs.read(await self.read_status())
+        report = await self._jobs.read(await self.read_status(request))
         if report is None:
             raise Problem(503, f"node {self._node.id} does not answer queries at the moment; see its status")
         return json_response(report)
@@ -165,12 +174,23 @@ class NodeEndpoints:
         }
         return status | {"limits": status["limits"] | limits, "warnings": status["warnings"] | warnings}
 
-    async def read_status(self) -> dict[str, Any]:
-        """Return the status of the node; raises `Problem`."""
+    def _may_read(self, request: Request) -> bool:
         try:
-            return await self._reader.read()
+            self._check_access(request, "read")
+        except Exception:  # noqa: BLE001  (a probe must not fail with the user's `role_of_client`)
+            return False
+        return True
+
+    async def read_status(self, request: Request) -> dict[str, Any]:
+        """Return the status of the node, as far as the client may see it; raises `Problem`."""
+        may_read = self._may_read(request)
+        try:
+            return await (self._reader if may_read else self._reader_without_data).read()
         except ShuttingDown as error:
-            raise problem_from_error(error) from None
+            problem = problem_from_error(error)
+            if (failure := self._node.failure) is not None and not may_read:
+                problem.detail = f"node {self._node.id} has failed: {hidden_text_advice(type(failure).__name__)}"
+            raise problem from None
         except TimeoutError:
             text = f"node {self._node.id} did not report its status within {TIMEOUT_SECONDS:g} s"
             raise Problem(503, f"{text}; its host may be overloaded") from None

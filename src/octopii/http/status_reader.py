@@ -11,6 +11,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
 from octopii import BlockingNode, OctopiiNode, ShuttingDown
+from octopii.node.node import status_without_data
 
 MAX_AGE_SECONDS = 0.1
 """Age up to which a status is used for further requests."""
@@ -25,8 +26,9 @@ HANGING_SECONDS = 30.0
 class StatusReader:
     """Reads the status of one node, on a thread of its own: the node may be slow to reply."""
 
-    def __init__(self, node: OctopiiNode | BlockingNode) -> None:
+    def __init__(self, node: OctopiiNode | BlockingNode, *, shows_data: bool = True) -> None:
         self._node = node
+        self._shows_data = shows_data
         self._thread = ThreadPoolExecutor(1, thread_name_prefix=f"octopii-{node.id}-status")
         self._lock = threading.Lock()
         self._newest: Future[dict[str, Any]] | None = None
@@ -54,7 +56,7 @@ class StatusReader:
         if self._silent_since is None:
             self._silent_since = time.monotonic()
         try:
-            status = self._node.status
+            status = self._node.status if self._shows_data else status_without_data(self._node)
         except ShuttingDown:  # it has ended, or has not started yet
             self._silent_since = None
             raise

@@ -15,7 +15,7 @@ def local_failure(index: int, error: BaseException, skip_entries: frozenset[int]
             " (an OSError that a command raises itself is a result only where transactional=True is in effect; in "
             "other classes, raise CommandError)"
         )
-    return LocalFailure(index, reason, skip_entries=skip_entries)
+    return LocalFailure(index, reason, skip_entries=skip_entries, exception=type(error).__name__)
 
 
 def describe_restore_error(error: BaseException) -> str:
@@ -34,7 +34,7 @@ def migrated_failure(index: int, error: BaseException | None) -> LocalFailure | 
     while error is not None:
         if is_failed_check(error):
             reason = f"Octopii 0.1 may have applied a command that is rejected now: {exception_text(error)}"
-            return LocalFailure(index, reason, FailureCause.MIGRATED)
+            return LocalFailure(index, reason, FailureCause.MIGRATED, exception=type(error).__name__)
         error = error.__context__  # the command may have caught it, and raised its own
     return None
 
@@ -68,6 +68,5 @@ def keyword_failure(index: int, name: str) -> LocalFailure:
 def missing_command_failure(index: int, state_machine: StateMachine, error: CommandError) -> LocalFailure:
     """Return why a replica stops at a command that its leader had, and its own program lacks."""
     name = type(unwrap(state_machine)).__name__
-    return LocalFailure(
-        index, f"the other members apply a command that {name} lacks on this node: {error}", FailureCause.COMMAND
-    )
+    reason = f"the other members apply a command that {name} lacks on this node: {error}"
+    return LocalFailure(index, reason, FailureCause.COMMAND, exception=type(error).__name__)

@@ -21,6 +21,8 @@ from octopii.wire.handshake import SharedSettings
 from octopii.wire.peer_messages import HEALTHY, Diagnosis, Fitness, Resource
 from octopii.wire.requests import Failure
 
+CLUSTER_HALT_PREFIX = "the cluster has halted: no reachable member applies commands; "
+
 _AWAITED = {
     Resource.PROCESSOR: "a processor",
     Resource.DISK: "its disk",
@@ -205,17 +207,18 @@ class Availability:
         self.halt_text = self.cluster_halt = ""
         self._update()
 
-    def _refuse_halted(self, failure: LocalFailure, *, whole_cluster: bool) -> None:
+    def describe_halt(self, failure: LocalFailure) -> str:
+        """Say why the node has stopped applying, and what to do."""
         remedy = failure.remedy
         if failure.cause is FailureCause.LOCAL_ERROR and self.command_remedy:
             remedy = self.command_remedy
         elif self.waits_for_dev:
             remedy = WAIT_FOR_REPLAY
-        text = f"{failure.describe(self._leadership.node_id)}; {remedy}"
-        self.halt_text = text
-        self.cluster_halt = (
-            f"the cluster has halted: no reachable member applies commands; {text}" if whole_cluster else ""
-        )
+        return f"{failure.describe(self._leadership.node_id)}; {remedy}"
+
+    def _refuse_halted(self, failure: LocalFailure, *, whole_cluster: bool) -> None:
+        text = self.halt_text = self.describe_halt(failure)
+        self.cluster_halt = CLUSTER_HALT_PREFIX + text if whole_cluster else ""
         refusal = NodeHalted(text) if self._is_halt_final else ShuttingDown(text)
         self._halt = ClusterHalted(self.cluster_halt) if whole_cluster else refusal
         if self.waits_for_dev:  # calls wait, as during any restart

@@ -323,13 +323,14 @@ class SnapshotStore:
                 f"the disk returned other bytes of {error.path} than were written; replace the disk", manifest
             )
         except (OSError, ShuttingDown) as error:
-            return SnapshotFailed(
-                f"the snapshot file could not be read back: {type(error).__name__}: {error}", manifest
-            )
+            name = type(error).__name__
+            return SnapshotFailed(f"the snapshot file could not be read back: {name}: {error}", manifest, name)
         except Exception as error:  # noqa: BLE001  (the user's code may raise anything)
             reason = f"the snapshot could not be restored: {type(error).__name__}: {error}"
             return SnapshotFailed(
-                f"{reason}; correct the state with a command, or fix the state machine's code", manifest
+                f"{reason}; correct the state with a command, or fix the state machine's code",
+                manifest,
+                type(error).__name__,
             )
         return written
 
@@ -349,7 +350,8 @@ class SnapshotStore:
             self.sync_directory()
         except (Exception, SystemExit, KeyboardInterrupt) as error:  # noqa: BLE001  (user code or the disk)
             self._remove_unfinished()
-            return SnapshotFailed(f"{temporary} could not be written: {type(error).__name__}: {error}")
+            name = type(error).__name__
+            return SnapshotFailed(f"{temporary} could not be written: {name}: {error}", exception=name)
         return SnapshotWritten(manifest)
 
     def abandon(self) -> None:

@@ -58,8 +58,8 @@ class Readiness:
         elif is_late:
             self._lags = True
 
-    def missing(self) -> list[str]:
-        """Why the node is not ready; empty if it is."""
+    def missing(self, halt_reason: str = "") -> list[str]:
+        """Why the node is not ready; empty if it is. `halt_reason` replaces the reason for a halt."""
         availability, disk = self._node.availability, self._node.directory.disk_space
         failure, missing = availability.failure, []
         shares_snapshot = self._shares_snapshot
@@ -68,7 +68,9 @@ class Readiness:
         if availability.exclusion is not None:
             missing.append(f"the cluster refuses it: {availability.exclusion}")
         if failure is not None:
-            missing.append(f"it has stopped applying commands at entry {failure.index}: {failure.reason}")
+            missing.append(
+                f"it has stopped applying commands at entry {failure.index}: {halt_reason or failure.reason}"
+            )
         else:
             missing.append(self._missing_leader() or self._missing_progress(lags=self._lags and not shares_snapshot))
         if availability.stall is not None and not shares_snapshot:
