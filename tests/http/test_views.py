@@ -238,3 +238,24 @@ def test_the_manual_has_the_routes_and_limits_of_the_code():
     assert f"first {MAX_LISTED_PER_LOCK} holders" in text
     assert f"up to {MAX_LISTED_JOBS:,} jobs" in text
     assert f"no more than {queries.MAX_SCANNED_JOBS:,} jobs" in text
+
+
+@pytest.mark.parametrize("depth", [300, 480, 900])
+def test_job_with_deeply_nested_arguments_is_shown(node, url, depth):
+    """If Python cannot convert the arguments, the view says so, and a program still gets them."""
+    nested = json.loads("[" * depth + "]" * depth)
+    job = node.enqueue(refuse, nested)
+    answer = get(url, f"job/{job.id}")
+    assert (answer.status, answer.json["task"]) == (200, "shop.refuse")
+    assert answer.json["arguments"] == {"value": nested} or "nested too deeply" in answer.json["arguments_text"]
+    assert job.info().arguments == {"value": nested}
+
+
+def test_job_that_is_too_deep_to_decode_gets_a_reason(node, url, monkeypatch):
+    """A caller with a higher recursion limit can enqueue it. The list still shows it."""
+    job = node.enqueue(refuse, [])
+    deep = b"\x91" * 1_000_000 + b"\x90"
+    monkeypatch.setattr("octopii.client.api.jobs.decode_untyped", lambda _encoded: msgspec.msgpack.decode(deep))
+    answer = problem(get(url, f"job/{job.id}"))
+    assert (answer["status"], "nested too deeply" in answer["detail"]) == (422, True)
+    assert [each["id"] for each in get(url, "jobs").json["jobs"]] == [job.id]
