@@ -12,7 +12,8 @@ import pytest
 
 from octopii import BlockingNode
 from octopii.http import HttpServer, admission, connection, server
-from octopii.http.admission import Quota
+from octopii.http.admission import Admission, Quota
+from octopii.http.messages import Request
 from octopii.http.problems import Problem
 from octopii.machines import KvStateMachine
 from octopii.node.descriptors import raise_descriptor_limit
@@ -164,3 +165,38 @@ def test_a_put_takes_few_python_calls(serve: Serve) -> None:
             assert status_on(client) == 200
         counts.append((len(calls) - before) / 10)
     assert 10 < min(counts) <= MAX_PYTHON_CALLS
+
+
+def new_request() -> Request:
+    """Return a request whose body has arrived."""
+    return Request("POST", "/", "", {}, body=b"")
+
+
+@pytest.mark.parametrize(
+    ("method", "timeout", "kept_seconds", "is_refused"),
+    [("a", 10, 0, True), ("a", 9.9, 0, True), ("a", 15, 0, False), ("b", 10, 0, False), ("a", 10, 60, False)],
+)
+def test_shed_refuses_only_old_calls_of_the_same_kind(monkeypatch, method, timeout, kept_seconds, is_refused) -> None:
+    """As on the node, that means the same method and about the same timeout."""
+    monkeypatch.setattr(admission, "MAX_METHOD_CALLS", 1)
+    monkeypatch.setattr(admission, "KEPT_SECONDS", kept_seconds)
+
+    async def wait_behind_another() -> None:
+        turns, first = Admission(), new_request()
+        await turns.admit(first, 10, "a")
+        waiting = asyncio.create_task(turns.admit(new_request(), 10, "a"))
+        await asyncio.sleep(0)
+        turns.shed(method, timeout)
+        first.end()
+        await waiting
+
+    with pytest.raises(Problem, match="behind others") if is_refused else contextlib.nullcontext():
+        asyncio.run(wait_behind_another())
+
+
+def test_admission_forgets_idle_methods() -> None:
+    """Otherwise each check for waiting calls would visit every method and timeout that was ever used."""
+    turns, call = Admission(), new_request()
+    asyncio.run(turns.admit(call, 10, "a"))
+    call.end()
+    assert not turns._method_turns

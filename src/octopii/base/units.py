@@ -1,5 +1,6 @@
 """Durations and sizes as people write them: "15s", "1h30m", "5 minutes", a `timedelta`, "1MiB"."""
 
+import math
 import re
 from contextlib import suppress
 from datetime import timedelta
@@ -7,6 +8,9 @@ from typing import Final, TypeAlias, cast
 
 Duration: TypeAlias = float | str | timedelta
 """A number of seconds, a `timedelta`, or a text such as "15s"."""
+
+TIMEOUT_STEP = 1.25
+"""Timeouts that differ by this factor are never shed together: an impatient caller proves nothing about an import."""
 
 _NUMBER: Final = r"(?:[0-9]{1,20}(?:\.[0-9]{0,20})?|\.[0-9]{1,20})"
 _MICROSECONDS: Final = {
@@ -78,3 +82,8 @@ def parse_size(text: str) -> int:
     if rest and _BYTES[found[2]] == 1:
         raise ValueError(f"a size has to be a whole number of bytes, not {text!r}")
     return size
+
+
+def timeout_class(timeout: float) -> int:
+    """Return the same number for timeouts that are about equal."""
+    return round(math.log(timeout, TIMEOUT_STEP))

@@ -7,11 +7,13 @@ have room of their own; `results.py` says when they take it.
 
 import asyncio
 import time
-from collections import OrderedDict, defaultdict
+from collections import OrderedDict
 from collections.abc import Callable
 from functools import partial
 from itertools import islice
+from weakref import WeakValueDictionary
 
+from octopii.base.units import timeout_class
 from octopii.http.messages import Request
 from octopii.http.problems import Problem
 
@@ -19,7 +21,7 @@ MAX_CALLS = 256
 """Maximum number of calls in progress. Their results are in memory."""
 
 MAX_METHOD_CALLS = 192
-"""The same for the calls of one method with one timeout, so that an overloaded method leaves turns for the rest."""
+"""The same for one method's calls with similar timeouts, so that an overloaded method leaves turns for the rest."""
 
 KEPT_SECONDS = 1.0
 """When the node refuses a call for its wait, those that have waited for longer behind it are refused too."""
@@ -136,7 +138,8 @@ class Admission:
 
     def __init__(self) -> None:
         self._turns = Quota(MAX_CALLS)
-        self._method_turns = defaultdict[tuple[str, int], Quota](partial(Quota, MAX_METHOD_CALLS))
+        self._method_turns = WeakValueDictionary[tuple[str, int], Quota]()
+        """By method and class of timeout. A quota lasts while a call holds it or waits for it."""
         self._room = Quota(MAX_BODIES_BYTES)
         self._responses = Quota(MAX_RESPONSES_BYTES)
 
@@ -173,12 +176,15 @@ class Admission:
 
     def shed(self, method: str, timeout: float) -> None:
         """The node has refused such a call. Shorten the queue behind it, which would outlast the overload."""
-        self._method_turns[method, int(timeout)].refuse_oldest(time.monotonic() - KEPT_SECONDS, MAX_METHOD_CALLS)
+        self._turns_for(method, timeout).refuse_oldest(time.monotonic() - KEPT_SECONDS, MAX_METHOD_CALLS)
+
+    def _turns_for(self, method: str, timeout: float) -> Quota:
+        return self._method_turns.setdefault((method, timeout_class(timeout)), Quota(MAX_METHOD_CALLS))
 
     async def admit(self, request: Request, timeout: float, method: str = "") -> tuple[bytes, float]:
         """Wait for the body and for a turn. Return the body and what is left of the timeout; raises `Problem`."""
         body, turns = request.body, self._turns
-        method_turns = self._method_turns[method, int(timeout)] if method else None
+        method_turns = self._turns_for(method, timeout) if method else None
         if body is None:
             body, timeout = await self._read_body(request, timeout)
         if method_turns is not None:

@@ -4,7 +4,8 @@ import math
 
 import pytest
 
-from octopii.replica.calls.overload import Demand, Shedder, find_busy, is_hopeless, timeout_class
+from octopii.base.units import timeout_class
+from octopii.replica.calls.overload import Demand, Shedder, find_busy, is_hopeless
 
 IMPORT = Demand(per_call=0.04, recent=30.0)
 ONE_OF_A_CROWD = Demand(per_call=0.04, recent=0.08)

@@ -29,9 +29,6 @@ CALM_ROUNDS = 3
 RETURN_SHARE = 0.2
 """If less of a queue is back one look after a cut, its callers may be pausing before they all try again."""
 
-TIMEOUT_STEP = 1.25
-"""Timeouts that differ by this factor are never shed together: an impatient caller proves nothing about an import."""
-
 
 class Demand(NamedTuple):
     """The seconds of work in one call of a client, and in all of its recent calls."""
@@ -54,11 +51,6 @@ def find_busy(demands: list[Demand]) -> list[bool]:
 def is_hopeless(*, left: float, timeout: float, expected: float) -> bool:
     """Whether a call that has waited would end too late, if it has `left` seconds and probably needs `expected`."""
     return left <= min(expected, RESERVE_SHARE * timeout)
-
-
-def timeout_class(timeout: float) -> int:
-    """Return the same number for timeouts that are about equal."""
-    return round(math.log(timeout, TIMEOUT_STEP))
 
 
 class Shedder:

@@ -20,9 +20,10 @@ from typing import Final
 import msgspec
 
 from octopii.base.call_cost import CallCost
+from octopii.base.units import timeout_class
 from octopii.errors import Overloaded, OverloadTimeout
 from octopii.program import peek_name, plain_calls
-from octopii.replica.calls.overload import Demand, Shedder, find_busy, is_hopeless, timeout_class
+from octopii.replica.calls.overload import Demand, Shedder, find_busy, is_hopeless
 from octopii.replica.core.actions import LOCAL, Origin
 from octopii.replica.core.apply_pipeline import ApplyPipeline
 from octopii.replica.core.local_node import LocalNode
