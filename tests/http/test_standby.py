@@ -147,6 +147,24 @@ def test_what_a_standby_cannot_convert_succeeds_at_another_node(urls, path, argu
     assert post(active, f"/v1/{path}", arguments).json == result
 
 
+REFUSED_CALLS = [("query/page", {}), ("call/visit", {"name": "ann"}), ("call/save", {"customer": ANN})]
+
+
+@pytest.mark.parametrize(("path", "arguments"), REFUSED_CALLS)
+def test_refusal_gets_503_whatever_its_words(urls, monkeypatch, path, arguments):
+    """A later release may give other advice."""
+    monkeypatch.setattr("octopii.program.callers.REMEDY", "Update the caller")
+    assert_retryable(post(urls[0], f"/v1/{path}", arguments))
+
+
+@pytest.mark.parametrize(("path", "arguments"), REFUSED_CALLS)
+def test_refusal_of_an_older_node_gets_503(urls, monkeypatch, path, arguments):
+    """Up to release 1.5, a node sends only the text."""
+    monkeypatch.setattr("octopii.program.callers.ENCODED_REFUSAL", None)
+    monkeypatch.setattr("octopii.replica.apply.commands.CommandRunner._mark_refusals", lambda _, _batch, given: given)
+    assert_retryable(post(urls[0], f"/v1/{path}", arguments))
+
+
 def test_a_command_is_refused_before_it_is_applied(urls):
     """Its key stays unused. Once it was applied, the standby no longer says that it was not."""
     standby, active = urls

@@ -23,14 +23,15 @@ from typing import Any, Final, Literal
 
 import msgspec
 
-from octopii import CommandError, Method, OctopiiError, OctopiiNode, OverloadTimeout, ResultNotKept, ShuttingDown
+from octopii import CommandError, Method, OctopiiError, OctopiiNode, OverloadTimeout, ResultNotKept
 from octopii.http.admission import Admission
 from octopii.http.messages import Request, Response, json_response
 from octopii.http.origins import check_origin
 from octopii.http.problems import Outcome, Problem, problem_from_error
 from octopii.http.results import ResultSource
 from octopii.http.routes import url_options
-from octopii.typed.call_marks import REMEDY
+from octopii.node.node import is_standby
+from octopii.typed.call_marks import ENCODED_REFUSAL, REMEDY
 from octopii.typed.encoding.none_defaults import or_none
 from octopii.typed.evolution.call_fields import require_same_types
 from octopii.typed.evolution.shapes import Shape, shape_from_type
@@ -208,17 +209,17 @@ class CallEndpoints:
         return await source.respond(compute, partial(self._admission.room_for_response, request), timeout)
 
     async def _call(self, found: JsonMethod, method: Method[..., Any], arguments: dict[str, Any]) -> Any:
-        was_standby = self._is_standby()
+        was_standby = is_standby(self._node)
 
         def inspect_result(result: bytes) -> None:
-            if method.is_query and (was_standby or self._is_standby()):
+            if method.is_query and (was_standby or is_standby(self._node)):
                 require_known_fields(result, found.result_shape)
 
         try:
             method = for_json(method, inspect_result, "standby" if was_standby else "active")
             return await self._node.call(method, **arguments)
         except OctopiiError as error:
-            is_unreadable = method.is_query and type(error) is OctopiiError and (was_standby or self._is_standby())
+            is_unreadable = method.is_query and type(error) is OctopiiError and (was_standby or is_standby(self._node))
             if is_unreadable or _is_refusal(error):
                 raise self._unfit(str(error).removesuffix(f". {REMEDY}")) from None
             may_be_kept = type(error) is ResultNotKept and method.idempotency_key is not None
@@ -226,16 +227,10 @@ class CallEndpoints:
                 raise self._unfit("the command has run, and its result may be kept", "outcome_unknown") from None
             raise problem_from_error(error) from None
 
-    def _is_standby(self) -> bool:
-        try:
-            return self._node._thread.driver.replica.availability.standby is not None
-        except ShuttingDown:
-            return False
-
     async def _has_other_types(self, found: JsonMethod, timeout: float | None) -> bool:
         """Whether this node is a standby, and the active program may convert what this node cannot."""
         try:
-            if self._is_standby():
+            if is_standby(self._node):
                 await self._node.query(found.comparison, consistency="stale", timeout=timeout)
         except OctopiiError as error:
             return _is_refusal(error) or not isinstance(error, CommandError)
@@ -258,7 +253,11 @@ class CallEndpoints:
 
 
 def _is_refusal(error: OctopiiError) -> bool:
-    return type(error) is CommandError and str(error).endswith(REMEDY)
+    if type(error) is not CommandError:
+        return False
+    if error.encoded_error is None:  # a node of 1.5 or earlier sends only the text
+        return str(error).endswith(REMEDY)
+    return error.encoded_error == ENCODED_REFUSAL
 
 
 def read_idempotency_key(request: Request) -> str | None:

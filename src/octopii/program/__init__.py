@@ -19,7 +19,7 @@ from octopii.program.names import ProgramName, packages_digest
 from octopii.program.packages import describe_needed_packages, describe_package_differences
 from octopii.program.running import BOOKKEEPING_FUNCTIONS, RunningProgram
 from octopii.program.shapes import ProgramRecord
-from octopii.typed.call_marks import CHECKED, MARK_BYTES, REFUSED, plain_calls, plain_size
+from octopii.typed.call_marks import CHECKED, ENCODED_REFUSAL, MARK_BYTES, REFUSED, plain_calls, plain_size
 from octopii.typed.classes import describe_classes
 from octopii.typed.evolution.member_names import BEFORE_SWITCH, set_within
 from octopii.typed.local_errors import is_local_error, is_own_os_error
@@ -30,6 +30,7 @@ __all__ = [
     "BEFORE_SWITCH",
     "BOOKKEEPING_FUNCTIONS",
     "CHECKED",
+    "ENCODED_REFUSAL",
     "MARK_BYTES",
     "REFUSED",
     "RESTORING",

@@ -10,7 +10,15 @@ import msgspec
 from octopii.errors import CommandError
 from octopii.state_machine import StateMachine
 from octopii.typed import typed_methods
-from octopii.typed.call_marks import CHECKED, REFUSED, REMEDY, plain_calls, split_checked, split_description
+from octopii.typed.call_marks import (
+    CHECKED,
+    ENCODED_REFUSAL,
+    REFUSED,
+    REMEDY,
+    plain_calls,
+    split_checked,
+    split_description,
+)
 from octopii.typed.commands import called_name, decode_call, split_prefix
 from octopii.typed.evolution.call_fields import FieldChecks
 from octopii.typed.evolution.defaults import FactoryFields
@@ -82,10 +90,12 @@ class CallerChecks:
                     with contextlib.suppress(msgspec.DecodeError):  # only leaders write guarded calls
                         conflicts = checks.find_misread(decode_call(call)[1])
                 if conflicts:
-                    raise CommandError(
+                    refusal = CommandError(
                         f"{name} was not run, because the caller's types differ from the cluster's, and values would "
                         f"be misread: {changes_text(conflicts)}. {REMEDY}"
                     )
+                    refusal.encoded_error = ENCODED_REFUSAL
+                    raise refusal
                 head = self._head_of_call(name)
                 if checks is None and name not in self._factory_fields and plain.startswith(head):
                     self._harmless = (command[: len(command) - len(plain)] + head, *self._harmless)[:MAX_HARMLESS_HEADS]

@@ -17,7 +17,11 @@ REFUSED: Final = b"\xc1oct\xff\x02"
 MARK_BYTES: Final = len(CHECKED)
 
 REMEDY: Final = "Give the caller the types of the program that the cluster runs"
-"""The end of the reason for a refusal. Callers recognise a refusal by it, also that of a node of 1.2."""
+"""The end of the reason for a refusal. An HTTP server of 1.5 or earlier recognises a refusal by it."""
+
+ENCODED_REFUSAL: Final = ("octopii.errors.CommandError", b"\x92\x91\xafoctopii.Refused\xc4\x00")
+"""The `encoded_error` that marks a refusal in a reply. It has the form of `calls/unlisted_errors.py`, with a class that
+no caller has, so that callers of every release raise a plain `CommandError`."""
 
 MAX_DESCRIPTION_BYTES = 16 << 10
 """Room for about 4,000 members or 1,000 fields. What does not fit is not checked, because each call would carry it."""

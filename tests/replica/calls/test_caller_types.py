@@ -3,9 +3,9 @@
 import pytest
 
 from octopii.program import callers
-from octopii.typed.call_marks import REFUSED, checked_head
+from octopii.typed.call_marks import ENCODED_REFUSAL, REFUSED, checked_head
 from octopii.typed.evolution.numbering import Numbering
-from octopii.wire.entries import CommandErrorResult
+from octopii.wire.entries import CommandErrorResult, DeclaredErrorResult
 from tests.replica.calls.raw_requests import open_session, propose
 from tests.replica.deploys import deploy, halted, running
 from tests.typed.accounts import OLD, RENUMBERED, closed
@@ -36,11 +36,31 @@ def test_the_leader_refuses_one_call_of_a_forwarded_batch():
     follower = cluster.followers[0]
     calls = [checked(cls.put, name, closed(cls)) for cls, name in ((OLD, "ann"), (RENUMBERED, "bob"))]
     refused, _ = propose(cluster, follower, open_session(cluster), 1, *calls)
-    assert isinstance(refused, CommandErrorResult)
+    assert refused == DeclaredErrorResult(refused.text, *ENCODED_REFUSAL)
     assert "put was not run" in refused.text
     follower.kill()
     deploy(cluster, follower.id, RENUMBERED, cluster_version=3)
     assert states(cluster) == [{"bob": "CLOSED"}] * 3
+
+
+def test_refusal_is_marked_in_each_reply_but_not_in_the_session():
+    """A member of 1.5 caches only the text, and the sessions of all members have to be equal."""
+    cluster = started(RENUMBERED)
+    session, call = open_session(cluster), checked(OLD.close, "ann")
+    (first,), (repeated,) = (propose(cluster, cluster.leader, session, 1, call) for _ in range(2))
+    assert first == repeated == DeclaredErrorResult(first.text, *ENCODED_REFUSAL)
+    state = cluster.leader.applier.state
+    _, cached = state.sessions.begin(session, first=1, count=1, acked=0, now_ns=state.time.monotonic)
+    assert cached == [CommandErrorResult(first.text)]
+
+
+def test_rejection_stays_one_if_its_retry_is_refused():
+    """The state machine has had the first call, so its caller must not learn that nothing was run."""
+    cluster = started(RENUMBERED)
+    session = open_session(cluster)
+    (first,) = propose(cluster, cluster.leader, session, 1, b"\x92\xa5close\x91\x01")
+    assert type(first) is CommandErrorResult
+    assert propose(cluster, cluster.leader, session, 1, checked(OLD.close, "ann")) == [first]
 
 
 def test_a_retry_after_a_deploy_gets_the_first_result():
