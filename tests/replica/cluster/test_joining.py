@@ -111,6 +111,24 @@ def test_a_node_with_an_empty_disk_replaces_its_predecessor_under_a_new_id():
     assert node.state_machine.query(b"GET key") == b"value"
 
 
+def test_a_successor_is_not_ready_while_the_previous_voters_need_their_own_majority():
+    """A slow disk delays the end of the joint membership. Emptying another node now would lose that majority."""
+    cluster = listed_cluster()
+    leader, slow, node = sorted(cluster.running, key=lambda each: not each.replica.node.leadership.is_leader)
+    cluster.lose_disk(node)
+    cluster.world.run_until(lambda: 4 in leader.replica.node.connected)
+    slow.stall_disk(True)  # so the successor catches up as a learner
+    cluster.world.run(0.2)
+    slow.stall_disk(False)
+    cluster.world.run_until(lambda: leader.replica.raft.conf_state.voters_outgoing)
+    slow.stall_disk(True)
+    cluster.world.run_until(lambda: node.up and node.replica.raft.is_voter and node.replica.cluster.catch_up.is_done)
+    assert node.replica.status.readiness.missing() == ["it is not a voter yet"]
+
+    slow.stall_disk(False)
+    cluster.world.run_until(lambda: not node.replica.status.readiness.missing())
+
+
 def test_nobody_is_told_to_check_the_address_of_a_predecessor():
     """While the successor catches up, the dials for both ids reach it."""
     cluster = listed_cluster()

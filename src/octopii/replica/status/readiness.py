@@ -109,7 +109,9 @@ class Readiness:
         members = node.directory.membership.members
         if members.pending_voters or not members.by_id:
             return "its cluster is being created" if members.by_id else "it is joining its cluster"
-        if node.config.members and not node.raft.is_voter:  # a rolling restart must not count on it
+        # A rolling restart must not count on a new node while the previous voters need a majority without it.
+        conf = node.raft.conf_state
+        if node.config.members and node.config.node_id not in (conf.voters_outgoing or conf.voters):
             return "it is not a voter yet"
         if node.leadership.is_leader:
             return "" if self._health.reaches_majority else "it leads, but cannot reach a majority of the voters"
