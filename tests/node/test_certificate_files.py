@@ -141,6 +141,13 @@ FAULTS: dict[str, dict[str, Any]] = {
     r"is from 'CN=team', .*append the intermediates": {"ca": ROOT.pem, "chain": NODE.pem},
     r"'CN=old' in .*tls.crt has expired": {"holder": Issued(authority("old", ROOT, (-9, -1)), NODES), "ca": ROOT.pem},
     r"the revocation list in .*ca.crt has expired": {"ca": TEAM.pem + TEAM.revocation_list(days=(-9, -1))},
+    r"the revocation list in .*ca.crt is not valid before .*check the clock": {
+        "ca": TEAM.pem + TEAM.revocation_list(days=(1, 9))
+    },
+    r"'CN=new' in .*tls.crt is not valid before": {
+        "holder": Issued(authority("new", ROOT, (1, 9)), NODES),
+        "ca": ROOT.pem,
+    },
     r"has revocation lists, but none of 'CN=team'": {"ca": ROOT.pem + ROOT.revocation_list()},
     r"was revoked in": {"ca": TEAM.pem + TEAM.revocation_list(NODE)},
     r"for 'mail.shop' is not that of a node: tls_node_names does not": {"holder": Issued(TEAM, "mail.shop")},

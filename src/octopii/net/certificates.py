@@ -13,6 +13,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from octopii.net.inspection import has_issued, read_revoked
+from octopii.net.pem import parse
 from octopii.net.tls import AUTHORITY_DAYS, CERTIFICATE_DAYS
 from octopii.wire.access import ROLE_PREFIX, ClientRole
 
@@ -95,13 +96,17 @@ def revoke(certificates: Iterable[bytes], *, authority: bytes, authority_key: by
     Raises `ValueError` if a file is not valid, or if the authority has not issued a certificate.
     """
     issuer, signer = _load_authority(authority, authority_key)
+    serials = read_revoked(authority)
+    # A list from a clock that is ahead would lock everyone out, so the date only moves on from the previous one.
+    # It has to move, because OpenSSL uses the later of two lists in one file.
+    lists = [x509.load_der_x509_crl(block.der) for block in parse(authority) if block.label == "X509 CRL"]
+    previous = max((each.last_update_utc for each in lists), default=issuer.not_valid_before_utc)
     builder = (
         x509.CertificateRevocationListBuilder()
         .issuer_name(issuer.subject)
-        .last_update(now - _CLOCK_TOLERANCE)
+        .last_update(min(previous + datetime.timedelta(seconds=1), now - _CLOCK_TOLERANCE))
         .next_update(issuer.not_valid_after_utc)
     )
-    serials = read_revoked(authority)
     for pem in certificates:
         certificate = x509.load_pem_x509_certificate(pem)
         if not has_issued(issuer, certificate):

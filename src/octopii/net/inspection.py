@@ -81,6 +81,14 @@ def format_time(seconds: float) -> str:
     return f"{datetime.datetime.fromtimestamp(seconds, datetime.UTC):%Y-%m-%d %H:%M:%S} UTC"
 
 
+def describe_future_start(start: float, now: float) -> str:
+    """Return that a certificate or a revocation list is not valid yet, and what to do, as the end of a sentence."""
+    return (
+        f"is not valid before {format_time(start)}, and it is {format_time(now)}; check the clock of this host, "
+        "or create it again on a computer whose clock is right"
+    )
+
+
 def find_fault(der: bytes, now: float, *, is_node: bool) -> str:
     """Return why nobody accepts this certificate, whatever its issuer, as the end of a sentence; empty if not so."""
     try:
@@ -96,7 +104,7 @@ def _find_fault(der: bytes, now: float, *, is_node: bool) -> str:
     if end <= now:
         return f"has expired at {format_time(end)}; renew it"
     if now < start:
-        return f"is not valid before {format_time(start)}, and it is {format_time(now)}; check the clock of this host"
+        return describe_future_start(start, now)
     usages = _extension(certificate, x509.ExtendedKeyUsage)
     needed = {"serverAuth": ExtendedKeyUsageOID.SERVER_AUTH} if is_node else {}
     needed["clientAuth"] = ExtendedKeyUsageOID.CLIENT_AUTH
