@@ -24,6 +24,14 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has stopped applying commands."
           action: Run `octopii status`; the warning has the reason and the remedy. See docs/halted-node.md.
+      - alert: OctopiiLeaderStalled
+        # One series for the cluster, so that the minute does not begin again if the next leader is stalled too.
+        expr: max by (job) (octopii_warning{warning="stalled"} and on (job, instance) octopii_is_leader == 1) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: The leader's state machine does not return from a call, so all other calls wait.
+          action: Run `octopii status`, which names the call. See "A command or a query does not return" in docs/troubleshooting.md.
       - alert: OctopiiClusterReplaced
         expr: count by (job) (count by (job, cluster_id) (last_over_time(octopii_cluster_info[1d]))) > 1
         labels: {severity: critical}

@@ -281,3 +281,30 @@ def test_one_alert_names_a_node_that_stays_sick(tmp_path: Path) -> None:
         }
 
     check_rules(tmp_path, [case("1x40", 1), case("1x4 stale", 0)])
+
+
+@pytest.mark.parametrize(
+    ("leads", "stalled", "firing"),
+    [
+        ({"a": "1x8", "b": "0x8"}, {"a": "1x8"}, 1),
+        ({"a": "1x2 0x5", "b": "0x2 1x5"}, {"a": "1x8", "b": "1x8"}, 1),
+        ({"a": "1x2 0x5", "b": "0x2 1x5"}, {"a": "1x8"}, 0),
+        ({"a": "1x8", "b": "0x8"}, {"a": "_x2 1x3 stale"}, 0),
+    ],
+    ids=["leader", "one leader after the other", "healthy successor", "under a minute"],
+)
+def test_a_leader_that_is_stalled_for_a_minute_raises_a_critical_alert(
+    tmp_path: Path, leads: dict[str, str], stalled: dict[str, str], firing: int
+) -> None:
+    """The cluster has a leader, and no node has halted, but all calls wait."""
+    series = {'octopii_has_leader{job="octopii"}': "1x8"}
+    series |= {f'octopii_is_leader{{job="octopii",instance="{name}"}}': leads[name] for name in leads}
+    for name, values in stalled.items():
+        series[f'octopii_warning{{job="octopii",instance="{name}",warning="stalled"}}'] = values
+    critical = 'count(ALERTS{severity="critical",alertstate="firing"}) or vector(0)'
+    case = {
+        "interval": "15s",
+        "input_series": [{"series": name, "values": values} for name, values in series.items()],
+        "promql_expr_test": [{"expr": critical, "eval_time": "1m", "exp_samples": [{"labels": "{}", "value": firing}]}],
+    }
+    check_rules(tmp_path, [case])
