@@ -6,7 +6,7 @@ import re
 import time
 from collections.abc import Iterable, Iterator
 from datetime import timedelta
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final, cast
 
 from obstore.exceptions import BaseError, GenericError
 from obstore.store import from_url
@@ -53,6 +53,14 @@ _ADDRESS_REMEDY = "check the credentials and the address, such as AWS_ENDPOINT_U
 _SIGNING_VARIABLES = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_REGION")
 _BUSY_STATUS_PREFIXES = ("408", "429", "5")
 
+_VARIABLE_PREFIXES: Final = {"s3": "AWS_", "gs": "GOOGLE_", "az": "AZURE_"}
+_CLIENT_VARIABLES = (
+    "ALLOW_HTTP|ALLOW_INVALID_CERTIFICATES|CONNECT_TIMEOUT|DEFAULT_CONTENT_TYPE|HTTP1_ONLY|HTTP2_ONLY|"
+    "HTTP2_KEEP_ALIVE_(INTERVAL|TIMEOUT|WHILE_IDLE)|POOL_IDLE_TIMEOUT|POOL_MAX_IDLE_PER_HOST|"
+    "PROXY_(URL|CA_CERTIFICATE|EXCLUDES)|RANDOMIZE_ADDRESSES|USER_AGENT"
+)
+"""obstore ignores these variables once it is given any client option, such as our timeouts, so we pass them on."""
+
 
 class BucketStore:
     """A `Store` below a prefix of a bucket. It raises `Outage` if a request is worth repeating."""
@@ -65,20 +73,29 @@ class BucketStore:
                 raise ConfigError(f"{name} has to be a URL that begins with https:// or http://", field="archive")
         signing = _SIGNING_VARIABLES if url.startswith("s3:") else ()
         self._unprintable = [name for name in signing if not os.environ.get(name, "").isprintable()]
-        self._allows_http = any(each.startswith("http://") for each in endpoints.values())
+        prefix = _VARIABLE_PREFIXES[url.partition(":")[0]]
+        names = [
+            name for name, value in os.environ.items() if value and re.fullmatch(f"{prefix}({_CLIENT_VARIABLES})", name)
+        ]
+        self._options = cast("ClientConfig", {name.removeprefix(prefix).lower(): os.environ[name] for name in names})
+        if any(each.startswith("http://") for each in endpoints.values()):
+            self._options["allow_http"] = True
         self._has_replied, self._reply_due = False, time.monotonic() + FIRST_REPLY_SECONDS
         try:
             self._store = self._create_client(TIMEOUT_SECONDS, RETRIES, RETRY_SECONDS)
             self._large_uploads = self._create_client(LARGE_TIMEOUT_SECONDS, RETRIES, UPLOAD_RETRY_SECONDS)
             self._multipart_uploads = self._create_client(LARGE_TIMEOUT_SECONDS, PART_RETRIES, UPLOAD_RETRY_SECONDS)
         except (BaseError, ValueError) as error:
-            raise ConfigError(f"cannot use the archive {url}: {_describe(error)}", field="archive") from None
+            remedy = f"; check {', '.join(names)}" if names else ""
+            raise ConfigError(f"cannot use the archive {url}: {_describe(error)}{remedy}", field="archive") from None
 
     def _create_client(self, timeout: float, max_retries: int, retry_seconds: float) -> "ObjectStore":
         # The usual limit on a whole request would end the download of a large snapshot.
-        options: ClientConfig = {"timeout": timedelta(days=1), "read_timeout": timedelta(seconds=timeout)}
-        if self._allows_http:
-            options["allow_http"] = True
+        options: ClientConfig = {
+            **self._options,
+            "timeout": timedelta(days=1),
+            "read_timeout": timedelta(seconds=timeout),
+        }
         retries: RetryConfig = {"max_retries": max_retries, "retry_timeout": timedelta(seconds=retry_seconds)}
         return from_url(self.location, client_options=options, retry_config=retries)
 
