@@ -25,7 +25,7 @@ jobs:
         with:
           python-version: "3.11"
       # For the newest Python.
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
       - run: .ci/run

@@ -56,7 +56,7 @@ jobs:
           fetch-depth: 0 # the upgrade tests take earlier releases from the history
           persist-credentials: false
       # For the other Pythons, and for the programs that Debian lacks.
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
       - run: make release-check SHARDS=${{ matrix.shard }}
