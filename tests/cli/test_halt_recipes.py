@@ -81,12 +81,13 @@ def words(text):
 
 
 def test_the_status_of_a_halt_is_that_of_the_page(shop):
-    """The page wraps the lines, and has "..." in place of the warnings that repeat the cause."""
+    """The page wraps the lines. No further warning repeats the cause."""
     ran = status(shop)
     (sample,) = blocks("halted-node", "", "text")
     printed = " ".join(words((ran.stdout + ran.stderr).decode()))
     assert ran.returncode == 1
-    for part in sample.split("..."):
+    assert printed.count("diverged") == 1, ran.stdout.decode()
+    for part in re.split(r"\n(?=octopii: )", sample):  # a busy host may add warnings in between
         assert " ".join(words(part)) in printed, ran.stdout.decode()
 
 

@@ -98,9 +98,16 @@ def test_remedies_of_the_same_halt_are_printed_once_with_a_margin() -> None:
 
 def test_the_remedies_of_a_halt_come_before_the_reports_of_other_nodes() -> None:
     """The order of the nodes does not matter."""
-    leader = node(1, warnings={"divergence-2": "node 2 has diverged"})
+    leader = node(1, warnings={"divergence-3": "node 3 has diverged"})
     halted = node(2, warnings={"apply": "choose a remedy"})
-    assert _warnings([leader, halted], None) == ["warning: choose a remedy", "warning: node 2 has diverged"]
+    assert _warnings([leader, halted], None) == ["warning: choose a remedy", "warning: node 3 has diverged"]
+
+
+def test_a_halt_is_not_repeated_as_a_divergence() -> None:
+    """The leader has noticed the same difference at a later entry."""
+    leader = node(1, warnings={"divergence-2": "node 2 has diverged at entry 11"})
+    halted = node(2, warnings={"apply": "node 2 has stopped at entry 9", "divergence-2": "it has diverged at entry 9"})
+    assert _warnings([leader, halted], None) == ["warning: node 2 has stopped at entry 9"]
 
 
 def test_a_diverged_member_is_reported_once() -> None:

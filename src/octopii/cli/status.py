@@ -294,12 +294,14 @@ def _table(nodes: list[Node], rates: dict[int, float] | None) -> Table:
 def _warnings(replying: list[Node], halted: Node | None) -> list[str]:
     """Return each warning once. The halt of the cluster is above the table already, as the node `halted` tells it."""
     shown = {_without_id(halted["warnings"].get("apply", ""), halted)} if halted else set()
+    # The others notice a halted node's difference too, often at a later entry.
+    repeats = {f"divergence-{node['id']}" for node in replying if "apply" in node["warnings"]}
     texts: dict[str, str] = {}
     others: dict[str, list[str]] = {}
     for node in sorted(replying, key=lambda node: "apply" not in node["warnings"]):  # a halt's remedies come first
         for key, text in node["warnings"].items():
             cause = _without_id(text, node) if key in ("apply", "stalled") else text
-            if cause in shown or (halted and key in ("cluster", "deploy")):
+            if cause in shown or key in repeats or (halted and key in ("cluster", "deploy")):
                 continue
             if key.startswith("divergence-"):
                 texts.setdefault(key, text)  # each member reports it in other words, which would bury the remedies
