@@ -129,8 +129,8 @@ TESTED_BY = {
     | dict.fromkeys(
         (
             "previous/price.txt",
-            '3\necho "OCTOPII_OPTIONS=--program',
-            '/\necho "OCTOPII_OPTIONS=--program',
+            "3\nsed -i",
+            "/\nsed -i",
             "3\nsystemctl stop",
             "=--on-divergence",
         ),

@@ -27,6 +27,10 @@ class Shop(TypedStateMachine, transactional=True):
     def sell(self) -> list[int]:
         self.sales.append(int(Path("price.txt").read_text()))
         return list(self.sales)
+
+    @command
+    def hoard(self) -> None:
+        raise MemoryError
 """
 
 
@@ -113,3 +117,22 @@ def test_a_resync_keeps_the_acknowledged_result(shop):
         shutil.copy(shop.directory / "previous/price.txt", shop.settings(host).parent)
     assert sell(shop, 2) == [100, 100]
     wait_long(shop.is_ready)
+
+
+def test_a_kept_change_survives_a_skipped_entry(shop):
+    """The second recipe overwrites and deletes the file of options. The nodes have to keep their program's name."""
+    follow(shop, "Keep the change")
+    assert sell(shop, 2) == [100, 90]
+    shop.type("! octopii call --timeout 2 shop:Shop.hoard")
+    wait_long(lambda: all(node.get("cluster_halted") for node in nodes(shop)))
+    (index,) = set(re.findall(r"--skip-entry (\d+)", status(shop).stdout.decode()))
+
+    skip, take_snapshots = blocks("halted-node", "A command halts every node", "sh")
+    for host in (1, 2, 3):
+        shop.type(f"# On host {host}\n{skip.replace('81237', index)}")
+    assert nodes(shop)[0]["deploy"]["program"] == "price-90"
+    shop.wait_until_all_ready()
+    shop.type(take_snapshots)
+    for host in (1, 2, 3):
+        shop.type(f"# On host {host}\nrm /etc/octopii/options\nsystemctl restart octopii")
+    assert sell(shop, 2) == [100, 90, 90]
