@@ -113,6 +113,51 @@ def test_an_interrupted_import_can_be_repeated(deployment, client, shop, tmp_pat
     assert emails(deployment) == wanted | {"c42": ADDRESS}
 
 
+@pytest.fixture
+def read_customers(shop, tmp_path):
+    """A function that returns what the page's import reads from a file with the given bytes."""
+    (tmp_path / "program.py").write_text(*blocks("data", "Import existing data", "py"))
+
+    def read(data, **options):
+        (tmp_path / "customers.csv").write_bytes(data)
+        return dict(runpy.run_path("program.py")["read_customers"]("customers.csv", **options))
+
+    return read
+
+
+SPREADSHEETS = {
+    "empty rows": "id,email\n,\nc1,zoë@example.com\n\n , \n",
+    "semicolons": "\ufeffid;email;balance\r\nc1;zoë@example.com;1,50\r\n;;\r\n",
+    "tabs": "id\temail\rc1\tzoë@example.com",
+    "title": "sep=;\nCustomers, May;;\n;;\n;id;email\n;c1;zoë@example.com\n",
+    "typed by hand": 'Email , ID\nzoë@example.com\xa0, "c1"\n',
+    "quotes": '"id";"notes";"email"\n"c1";"one;\ntwo";"zoë@example.com"\n',
+    "repeated header": "ID,Email\nc1,zoë@example.com\nID,Email\n",
+}
+
+
+@pytest.mark.parametrize("form", SPREADSHEETS)
+def test_the_import_reads_files_as_spreadsheets_save_them(read_customers, form):
+    """Each file has the same customer, and no other."""
+    assert read_customers(SPREADSHEETS[form].encode()) == {"c1": "zoë@example.com"}
+
+
+@pytest.mark.parametrize("encoding", ["cp1252", "utf-16"])
+def test_the_import_guesses_no_encoding(read_customers, encoding):
+    """It reads the file once it is given the encoding that the page names."""
+    data = "id,email\nc1,zoë@example.com\n".encode(encoding)
+    with pytest.raises(UnicodeDecodeError):
+        read_customers(data)
+    assert read_customers(data, encoding=encoding) == {"c1": "zoë@example.com"}
+
+
+@pytest.mark.parametrize("data", [b"", b"c1,a@b\n", b"id,email\n,a@b\n", b"id,email\nc1\n", b"id,email\nTotal,2\n"])
+def test_the_import_stops_at_what_is_no_customer(read_customers, data):
+    """A file lacks its header, or a row lacks an id or an address."""
+    with pytest.raises(SystemExit, match=r"customers\.csv.* needs "):
+        read_customers(data)
+
+
 def test_a_wrong_value_is_traced_and_corrected(deployment, client, shop):
     """All nodes keep running."""
     history, state, correct = blocks("data", "Correct a wrong value", "sh")
