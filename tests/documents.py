@@ -16,7 +16,7 @@ NOT_RUN = {
     r"(\S+/)?pip install ": "it needs a package registry; `make dist` installs the wheel",
     r"python3\S* -m venv ": "the environment would stay empty without pip",
     r"useradd |ln -s /opt/|mkdir /etc/": "it needs root, and changes the host",
-    r"docker |kubectl ": "it needs a container engine",
+    r"docker |(until )?kubectl ": "it needs a container engine",
     r"helm ": "it needs an API server; tests/integration/test_helm_chart.py starts one, and runs it",
     r"octopii dev .* flask ": "it needs the page's application; tests/cli/test_dev.py runs both",
     r"systemctl ": "it needs systemd; the tests of operations.md start and stop the unit's process instead",

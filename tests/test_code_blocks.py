@@ -98,7 +98,7 @@ TESTED_BY = {
         "sed -i": "test_planned_work_goes_by_the_recipes",
         "host 3\nsystemctl start": "test_a_lost_disk_and_a_lost_host_are_replaced",
         "4   10.0.0.3:5001": "test_a_lost_disk_and_a_lost_host_are_replaced",
-        "until curl": "test_another_supervisor_waits_until_a_node_is_ready",
+        "--cacert certs/": "test_another_supervisor_waits_until_a_node_is_ready",
         "status --cluster": "test_three_nodes_are_deployed_with_tls",
         "member remove 10.": "test_a_lost_disk_and_a_lost_host_are_replaced",
         "issue node-4": "test_planned_work_goes_by_the_recipes",

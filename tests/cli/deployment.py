@@ -20,6 +20,7 @@ import pytest
 from octopii.cli.common import DEFAULT_MACHINE
 from tests.cli.processes import invoke
 from tests.documents import ROOT
+from tests.integration.software import require
 from tests.node.cluster import free_addresses
 from tests.readiness import wait_until_ready, why_not_ready
 from tests.support.processes import OCTOPII, TIMEOUT_SECONDS, Server, close_all
@@ -42,6 +43,11 @@ def settings_of(kind: str) -> str:
 def on_loopback(text: str) -> str:
     """Give each host of the pages its own loopback address, so that it needs its own certificate."""
     return text.replace("10.0.0.", "127.0.0.")
+
+
+def without_systemd(recipe: str) -> str:
+    """Let a start return at once, as it does with other supervisors."""
+    return recipe.replace("systemctl start octopii", "systemctl start --no-block octopii")
 
 
 def block_with(words: str) -> str:
@@ -69,6 +75,7 @@ class Deployment:
         self.addresses = {
             host: f"127.0.0.{host}:{address.rpartition(':')[2]}" for host, address in enumerate(free_addresses(4), 1)
         }
+        self.http_addresses: dict[int, str] = {}
         self.servers: dict[int, Server] = {}
         self.unit_options: dict[int, list[str]] = {}
         shutil.copytree(certificates, directory, dirs_exist_ok=True)
@@ -79,6 +86,8 @@ class Deployment:
         """Replace the addresses and directories of the pages by those of the test."""
         for number, address in self.addresses.items():
             text = text.replace(f"10.0.0.{number}:5001", address)
+        for number, address in self.http_addresses.items():
+            text = text.replace(f"10.0.0.{number}:8001", address)
         text = re.sub("/etc/octopii/|/var/lib/octopii/", f"{self.directory}/host-{host}/", on_loopback(text))
         return text.replace("/backup/", f"{self.directory}/")
 
@@ -108,9 +117,17 @@ class Deployment:
                 self.directory / f"{source}/node-{host}.{ending}", self.directory / f"host-{host}/node.{ending}"
             )
 
+    def serve_http(self, *hosts: int) -> None:
+        """Give these nodes the unit's `--http` from their next start on, for recipes that call `curl`."""
+        require("curl")
+        self.environment["no_proxy"] = "*"
+        for host, address in zip(hosts, free_addresses(len(hosts)), strict=True):
+            self.http_addresses[host] = f"127.0.0.{host}:{address.rpartition(':')[2]}"
+            self.unit_options[host] = [*self.unit_options.get(host, ()), "--http", self.http_addresses[host]]
+
     def lose(self, host: int) -> None:
         """Kill a node, and delete its data."""
-        self.servers[host].close()
+        self.servers.pop(host).close()
         shutil.rmtree(self.directory / f"host-{host}/data")
 
     def voters(self) -> list[tuple[int, str]]:
@@ -195,7 +212,7 @@ class Deployment:
     def control(self, host: int, action: str) -> None:
         """Do what `systemctl` does with the unit in `deploy/`."""
         if action in ("stop", "restart"):
-            server = self.servers[host]
+            server = self._server(host)
             if server.process is not None and server.process.poll() is None:
                 assert server.end() == 0, server.log
             self.servers.pop(host).close()

@@ -14,7 +14,7 @@ from octopii import BlockingClient, BlockingNode, Config, TooLarge, TypedStateMa
 from octopii.jobs.messages import KEEP_FAILED_SECONDS
 from octopii.jobs.states import KEEP_CANCELLED_SECONDS
 from octopii.store.store import StoreLimits
-from tests.cli.deployment import Deployment, blocks, certificates
+from tests.cli.deployment import Deployment, blocks, certificates, without_systemd
 from tests.cli.processes import invoke
 from tests.documents import ROOT
 from tests.node.cluster import free_addresses
@@ -234,8 +234,10 @@ def test_a_customer_is_erased_under_writes(deployment, client, shop, tmp_path):
         deployment.type(snapshots)
         assert list(map(places_in, hosts)) == [set(MARKERS)] * 3
         for host in (3, 2, 1):
-            deployment.type(replace.replace("host 3", f"host {host}"))
-            wait_until(deployment.is_ready)
+            deployment.serve_http(host)
+            recipe = replace.replace("host 3", f"host {host}").replace("10.0.0.3", f"10.0.0.{host}")
+            deployment.type(without_systemd(recipe))
+            assert host not in dict(deployment.voters())
 
     assert places_in_a_backup(deployment) == set()
     assert list(map(places_in, hosts)) == [set()] * 3

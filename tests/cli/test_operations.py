@@ -17,7 +17,7 @@ import pytest
 from octopii import BlockingClient, Config, DiskFull
 from octopii.cli.exit_codes import FINAL
 from octopii.net.certificates import issue_certificate
-from tests.cli.deployment import Deployment, block_with, blocks, certificates, settings_of
+from tests.cli.deployment import Deployment, block_with, blocks, certificates, settings_of, without_systemd
 from tests.cli.processes import invoke, octopii, one_line
 from tests.integration.software import require
 from tests.node.cluster import free_addresses
@@ -92,13 +92,9 @@ def test_planned_work_goes_by_the_recipes(deployment: Deployment) -> None:
 
 def test_another_supervisor_waits_until_a_node_is_ready(deployment: Deployment) -> None:
     """The loop needs no client certificate, and ends when the restarted node can serve."""
-    require("curl")
-    address = f"127.0.0.3:{free_addresses(1)[0].rpartition(':')[2]}"
-    deployment.unit_options[3] = ["--http", address]
-    deployment.environment["no_proxy"] = "*"
+    deployment.serve_http(3)
     deployment.control(3, "restart")
-    (loop,) = blocks("operations", "Restart without systemd", "sh")
-    deployment.type(loop.replace("10.0.0.3:8001", address))
+    deployment.follow("operations", "Restart without systemd")
     assert deployment.is_ready()
 
 
@@ -220,16 +216,31 @@ def test_a_corrupt_log_needs_no_operator(deployment: Deployment, has_crashed: bo
 def test_a_lost_disk_and_a_lost_host_are_replaced(deployment: Deployment) -> None:
     """Host 3 returns with an empty disk and gets a new id. Then it is lost for good, and host 4 takes its place."""
     addresses = deployment.addresses
+    deployment.serve_http(3, 4)
     deployment.lose(3)
-    deployment.follow("operations", "Replace a node")
-    wait_until(lambda: deployment.voters() == [(1, addresses[1]), (2, addresses[2]), (4, addresses[3])])
+    deployment.type(without_systemd(*blocks("operations", "Replace a node", "sh")))
+    assert deployment.voters() == [(1, addresses[1]), (2, addresses[2]), (4, addresses[3])]
     shown = deployment.here(*blocks("operations", "Replace a node", "text")).split()
     wait_until(lambda: deployment.run("member", "list").decode().split() == shown)
     deployment.lose(3)
-    deployment.follow("operations", "Replace a host under a new address")
+    deployment.type(without_systemd(*blocks("operations", "Replace a host under a new address", "sh")))
     assert [address for _, address in deployment.voters()] == [addresses[1], addresses[2], addresses[4]]
     deployment.servers[2].close()  # the new node is half of what is left of the majority
     assert deployment.run("query", "GET colour") == b"green"
+
+
+def test_an_emptied_node_does_not_look_like_a_voter(deployment: Deployment) -> None:
+    """Its state machine has another name, so it keeps waiting. The roles in the JSON are those of earlier releases."""
+    deployment.run("transfer-leader", 1)
+    deployment.lose(3)
+    other = "from octopii.machines import KvStateMachine\nclass Other(KvStateMachine): ...\n"
+    (deployment.directory / "host-3/other.py").write_text(other)
+    deployment.start(3, "--state-machine", "other:Other")
+
+    assert deployment.run("status").splitlines()[3].split()[2] == b"joining"
+    assert b"voter, not connected" in deployment.run("member", "list").splitlines()[3]
+    emptied = json.loads(deployment.run("status", "--json"))["nodes"][2]
+    assert (emptied["role"], emptied["started"], len(deployment.voters())) == ("follower", False, 3)
 
 
 def test_a_member_list_grows_and_shrinks(deployment: Deployment) -> None:

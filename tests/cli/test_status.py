@@ -7,19 +7,20 @@ from rich.console import Console
 
 from octopii import OctopiiError, TypedStateMachine, command
 from octopii.cli.cluster_reader import ClusterReader
-from octopii.cli.status import _page, _warnings, no_leader_text, quorum_warning
+from octopii.cli.status import _page, _role, _warnings, no_leader_text, quorum_warning
 from octopii.http.metrics import MetricsWriter
 from tests.cli.processes import invoke
 from tests.replica.clusters import Cluster
 from tests.waiting import wait_long
 
-VOTERS = {"voters": [1, 2, 3]}
+VOTERS = {"voters": [1, 2, 3], "learners": [4]}
 
 
 def node(node_id: int, *, leads: bool = False, **changes: Any) -> dict[str, Any]:
     """Return the status of a working node."""
     role, leader = ("leader", node_id) if leads else ("follower", 1)
     status = {"id": node_id, "role": role, "leader": leader, "term": 2, "commit_index": 5, "conf_state": VOTERS}
+    status["address"] = f"host-{node_id}:1"
     return {**status, "cluster_id": "c1", "failure": None, "quarantined": {}, **changes}
 
 
@@ -50,7 +51,7 @@ def test_a_halted_voter_gets_no_advice_for_a_lost_disk() -> None:
 
 def test_the_advice_for_a_lost_disk_leaves_out_a_halted_voter() -> None:
     """Of five voters, one has halted, and another one is down."""
-    leader = node(1, leads=True, conf_state={"voters": [1, 2, 3, 4, 5]})
+    leader = node(1, leads=True, conf_state=VOTERS | {"voters": [1, 2, 3, 4, 5]})
     nodes = [leader, node(2), node(3), node(4, failure="MemoryError"), {"id": 5, "error": "connection refused"}]
     (text,) = quorum_warning(nodes)
     assert "If the disk of node 5 is lost, replace it" in text
@@ -178,3 +179,31 @@ def test_a_sick_node_is_named_once_even_if_it_does_not_reply(capsys):
         assert ("follower, sick" in page) == (reply is own)
     healthy["connections"] = {"refused": 0}  # a simulated node counts none
     assert b'octopii_member_sick{member="%d",waits_for="disk"} 1' % sick.id in MetricsWriter().write(healthy, None)
+
+
+@pytest.mark.parametrize(
+    ("status", "role"),
+    [
+        (node(3), "follower"),
+        (node(3, cluster_id=""), "joining"),
+        (node(5), "joining"),
+        (node(4), "learner"),
+        (node(5, was_removed=True), "removed"),
+    ],
+)
+def test_a_node_without_a_vote_is_not_called_a_follower(status: dict[str, Any], role: str) -> None:
+    """An empty node shows the id of a voter. Once it is admitted, it has to receive the log to find itself there."""
+    assert _role(status) == role
+
+
+@pytest.mark.parametrize(
+    "third",
+    [
+        [node(3, address="c:1", cluster_id="")],
+        [{"id": 3, "address": "c:1", "error": "node 4 runs at this address"}, node(4, address="c:1")],
+    ],
+)
+def test_a_voter_whose_successor_is_joining_is_not_emptied_again(third: list[dict[str, Any]]) -> None:
+    """The advice is to wait, both before and after the successor has got its id."""
+    (text,) = quorum_warning([node(1, leads=True), node(2), *third])
+    assert text.endswith("stop no other node until the new node at c:1 has become a voter")

@@ -38,6 +38,7 @@ CONDA_PACKAGES = {
     "kube-apiserver": "kubernetes-server=1.34",
     "kube-controller-manager": "kubernetes-server=1.34",
     "kube-scheduler": "kubernetes-server=1.34",
+    "kubectl": "kubernetes-client=1.34",
     "weed": "seaweedfs",
 }
 """Package on conda-forge of each program that Debian lacks, or has in too old a version."""

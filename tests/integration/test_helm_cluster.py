@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from octopii.cli.exit_codes import EXIT_USAGE
+from tests.cli.deployment import blocks
 from tests.integration.kubernetes.cert_manager import Issuer
 from tests.integration.kubernetes.cluster import Cluster, running_cluster
 from tests.integration.kubernetes.control_plane import ApiError, wait_for
@@ -108,12 +109,18 @@ def update_with_a_slow_node(cluster: Cluster, values: dict[str, Any]) -> None:
 
 
 def lose_volume(cluster: Cluster, ordinal: int) -> None:
-    """Kill a node, and delete its claim and its pod."""
+    """Kill a node, delete its claim and its pod, and wait for the new pod as the manual says."""
     lost = cluster.node(ordinal)
+    path = f"pods/{lost.name}"
+    uid = cluster.plane.find(path)["metadata"]["uid"]
     cluster.plane.request("DELETE", f"persistentvolumeclaims/data-{lost.name}")
     lost.is_killed.set()
-    cluster.plane.request("DELETE", f"pods/{lost.name}")
-    wait_for(lambda: cluster.node(ordinal) is not lost and cluster.node(ordinal).is_ready, "the new pod")
+    cluster.plane.request("DELETE", path)
+    wait_for(lambda: (cluster.plane.find(path) or {}).get("metadata", {}).get("uid") != uid, "the end of the pod")
+    _, wait = blocks("kubernetes", "Replace a volume", "sh")
+    cluster.plane.run_script(wait.replace("octopii-1", lost.name))
+    assert cluster.node(ordinal) is not lost
+    assert cluster.node(ordinal).is_ready
 
 
 def test_no_write_is_lost_in_the_life_of_a_release(cluster: Cluster) -> None:

@@ -65,7 +65,8 @@ def member_list(cluster: Cluster, as_json: JsonOption = False) -> None:
     for heading in ("id", "address", "role"):
         table.add_column(heading)
     for one in listed:
-        table.add_row(str(one["id"]), escape_controls(one["address"]), one["role"])
+        role = one["role"] if one["connected"] else f"{one['role']}, not connected"
+        table.add_row(str(one["id"]), escape_controls(one["address"]), role)
     table_console().print(table)
 
 

@@ -144,7 +144,14 @@ def quorum_warning(nodes: list[Node]) -> list[str]:
     relies_on_halted = len(working) < needed <= len(working | halted)
     margin = "the halted voters only vote" if relies_on_halted else f"{needed} are needed"
     start = "follow the warning and restart" if halted else "start"
-    text = f"{len(working)} of {len(voters)} voters are working, and {margin}: before another one fails, {start}"
+    text = f"{len(working)} of {len(voters)} voters are working, and {margin}"
+    vacant = {node.get("address") for node in nodes if node.get("id") in voters - working}
+    new = {node["address"] for node in nodes if "error" not in node and _role(node) in ("joining", "learner")}
+    if vacant and vacant <= new:
+        return [
+            f"{text}: stop no other node until the new node at {', '.join(sorted(new & vacant))} has become a voter"
+        ]
+    text += f": before another one fails, {start}"
     if voters == working | halted:  # no disk is lost, and a halted node has to keep its data
         return [f"{text} node {missing}"]
     lost = voters - {node["id"] for node in nodes if "error" not in node}
@@ -195,6 +202,16 @@ def _sick_warnings(replying: list[Node]) -> list[str]:
 def _is_in_dispute(node: Node) -> bool:
     """Whether a node differs from the leader's verdict, or knows that no majority agrees."""
     return "divergence" in node["warnings"] or bool(node.get("digest", {}).get("overruled"))
+
+
+def _role(node: Node) -> str:
+    """Return the role of a node that replied. Raft calls every node without a vote a follower too."""
+    conf = node["conf_state"]
+    if node["cluster_id"] and node["id"] in (*conf["voters"], *conf.get("voters_outgoing", ())):
+        return str(node["role"]).replace("_", "-")
+    if node.get("was_removed"):
+        return "removed"
+    return "learner" if node["id"] in conf["learners"] else "joining"
 
 
 def _is_working(node: Node) -> bool:
@@ -267,7 +284,7 @@ def _table(nodes: list[Node], rates: dict[int, float] | None) -> Table:
         if "error" in node:
             table.add_row(str(node.get("id", "?")), escape_controls(node["address"]), Text("no reply", "bold red"))
             continue
-        role = node["role"].replace("_", "-") + (", halted" if node["failure"] is not None else "")
+        role = _role(node) + (", halted" if node["failure"] is not None else "")
         role += ", standby" if is_standby(node) and node["failure"] is None else ""
         role += ", sick" if node["id"] in sick else ""
         cells: list[RenderableType] = [
@@ -330,7 +347,7 @@ def _notes(nodes: list[Node], halted: Node | None) -> list[Text]:
         if node["fsync_schedule"] != "sync-each"
     ]
     warnings = _warnings(replying, halted) + _sick_warnings(replying) + archive_warning(replying)
-    reserve = [] if halted else [Text(text, "yellow") for text in quorum_warning(nodes)]
+    reserve = [] if halted else [Text(escape_controls(text), "yellow") for text in quorum_warning(nodes)]
     return [
         *(Text(escape_controls(text)) for text in describe_rollout(replying)),
         *reserve,

@@ -119,6 +119,12 @@ class ControlPlane:
         """Create an object."""
         return self.request("POST", resource, {"metadata": {"name": name, "labels": labels}, **fields})
 
+    def run_script(self, script: str) -> None:
+        """Run shell commands whose `kubectl` knows only this cluster."""
+        path = f"{Path(require('kubectl')).parent}:{os.defpath}"
+        environment = {"HOME": str(self.directory), "KUBECONFIG": str(self.directory / "kubeconfig"), "PATH": path}
+        subprocess.run(["sh", "-ec", script], env=environment, check=True, timeout=WAIT_SECONDS)
+
     def helm(self, *arguments: object, values: dict[str, Any]) -> str:
         """Run Helm, which has to succeed without a warning; returns its output."""
         ran = run_helm(self.directory, *arguments, values=values)
@@ -145,7 +151,7 @@ def _write_credentials(directory: Path, address: str, token: str) -> None:
     kubeconfig = {
         "clusters": [{"name": "test", "cluster": server}],
         "users": [{"name": "test", "user": {"token": token}}],
-        "contexts": [{"name": "test", "context": {"cluster": "test", "user": "test"}}],
+        "contexts": [{"name": "test", "context": {"cluster": "test", "user": "test", "namespace": NAMESPACE}}],
         "current-context": "test",
     }
     files = {"accounts.key": key.decode(), "tokens.csv": f"{token},test,1\n", "kubeconfig": json.dumps(kubeconfig)}
