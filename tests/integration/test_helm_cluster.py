@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from octopii.cli.exit_codes import EXIT_USAGE
-from tests.cli.deployment import blocks
+from tests.documents import blocks
 from tests.integration.kubernetes.cert_manager import Issuer
 from tests.integration.kubernetes.cluster import Cluster, running_cluster
 from tests.integration.kubernetes.control_plane import ApiError, wait_for
@@ -117,7 +117,7 @@ def lose_volume(cluster: Cluster, ordinal: int) -> None:
     lost.is_killed.set()
     cluster.plane.request("DELETE", path)
     wait_for(lambda: (cluster.plane.find(path) or {}).get("metadata", {}).get("uid") != uid, "the end of the pod")
-    _, wait = blocks("kubernetes", "Replace a volume", "sh")
+    (wait,) = [block for block in blocks("docs/kubernetes.md", "sh") if "kubectl wait" in block]
     cluster.plane.run_script(wait.replace("octopii-1", lost.name))
     assert cluster.node(ordinal) is not lost
     assert cluster.node(ordinal).is_ready
