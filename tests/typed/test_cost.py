@@ -103,7 +103,7 @@ def test_a_restore_makes_no_call_for_each_record():
 
 @pytest.mark.slow
 def test_a_compact_node_saves_a_fifth_of_a_small_record(monkeypatch):
-    """The sizes depend on the version of Python: in 3.11 they are 365 and 520 bytes, with the entry of the dict."""
+    """The sizes depend on the version of Python: in 3.11 they are 400 and 520 bytes, with the entry of the dict."""
     compact = restored_bytes(*snapshot_of_jobs(2500))
     monkeypatch.setattr(ObjectLayout, "is_plain_dict", False)
     cls, data = snapshot_of_jobs(2500)
