@@ -5,7 +5,6 @@ import os
 
 import pytest
 
-from octopii import ConfigError
 from octopii.backup.stores import open_store
 from tests.cli.faulty_s3 import URL, faulty_s3
 
@@ -63,11 +62,9 @@ def test_an_upload_reaches_the_store_despite_variables_that_do_not_apply(servers
     ("name", "value"),
     [("AWS_CONNECT_TIMEOUT", "5"), ("AWS_PROXY_URL", "http://ada:hunter2@127.0.0.1:port"), ("AWS_USER_AGENT", "a\n")],
 )
-def test_an_invalid_variable_is_named(servers, monkeypatch, name, value):
-    """The error has no password, and the archive works without the variable."""
+def test_invalid_variable_is_ignored_with_a_warning(servers, monkeypatch, caplog, name, value):
+    """A node of 1.5 starts with it. The warning has no password."""
     monkeypatch.setenv(name, value)
-    with pytest.raises(ConfigError, match=f"check {name}") as raised:
-        open_store(URL)
-    assert "hunter2" not in str(raised.value)
-    monkeypatch.delenv(name)
-    assert open_store(URL).list("") == []
+    open_store(URL).write("file", [b"data"], 4)
+    assert name in caplog.text
+    assert "hunter2" not in caplog.text

@@ -9,14 +9,17 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Final, cast
 
 from obstore.exceptions import BaseError, GenericError
-from obstore.store import from_url
+from obstore.store import HTTPStore, from_url
 
 from octopii.backup.outages import Outage
+from octopii.base.log_text import get_logger
 from octopii.errors import ConfigError
 from octopii.replica.archiving.layout import SNAPSHOT
 
 if TYPE_CHECKING:
     from obstore.store import ClientConfig, ObjectStore, RetryConfig
+
+logger = get_logger("octopii.node")
 
 PART_BYTES = 8 << 20
 MAX_PARTS = 9_000
@@ -62,6 +65,22 @@ _CLIENT_VARIABLES = (
 """obstore ignores these variables once it is given any client option, such as our timeouts, so we pass them on."""
 
 
+def _options_from_environment(url: str) -> "ClientConfig":
+    """An invalid variable may be meant for another program, so it must not keep a node from starting."""
+    prefix = _VARIABLE_PREFIXES[url.partition(":")[0]]
+    options: ClientConfig = {}
+    for name, value in os.environ.items():
+        if value and re.fullmatch(f"{prefix}({_CLIENT_VARIABLES})", name):
+            option = cast("ClientConfig", {name.removeprefix(prefix).lower(): value})
+            try:
+                HTTPStore("https://localhost", client_options=option)  # this only parses it
+            except (BaseError, ValueError):
+                logger.warning("the archive ignores %s, because obstore rejects its value: correct or remove it", name)
+            else:
+                options.update(option)
+    return options
+
+
 class BucketStore:
     """A `Store` below a prefix of a bucket. It raises `Outage` if a request is worth repeating."""
 
@@ -73,11 +92,7 @@ class BucketStore:
                 raise ConfigError(f"{name} has to be a URL that begins with https:// or http://", field="archive")
         signing = _SIGNING_VARIABLES if url.startswith("s3:") else ()
         self._unprintable = [name for name in signing if not os.environ.get(name, "").isprintable()]
-        prefix = _VARIABLE_PREFIXES[url.partition(":")[0]]
-        names = [
-            name for name, value in os.environ.items() if value and re.fullmatch(f"{prefix}({_CLIENT_VARIABLES})", name)
-        ]
-        self._options = cast("ClientConfig", {name.removeprefix(prefix).lower(): os.environ[name] for name in names})
+        self._options = _options_from_environment(url)
         if any(each.startswith("http://") for each in endpoints.values()):
             self._options["allow_http"] = True
         self._has_replied, self._reply_due = False, time.monotonic() + FIRST_REPLY_SECONDS
@@ -86,8 +101,7 @@ class BucketStore:
             self._large_uploads = self._create_client(LARGE_TIMEOUT_SECONDS, RETRIES, UPLOAD_RETRY_SECONDS)
             self._multipart_uploads = self._create_client(LARGE_TIMEOUT_SECONDS, PART_RETRIES, UPLOAD_RETRY_SECONDS)
         except (BaseError, ValueError) as error:
-            remedy = f"; check {', '.join(names)}" if names else ""
-            raise ConfigError(f"cannot use the archive {url}: {_describe(error)}{remedy}", field="archive") from None
+            raise ConfigError(f"cannot use the archive {url}: {_describe(error)}", field="archive") from None
 
     def _create_client(self, timeout: float, max_retries: int, retry_seconds: float) -> "ObjectStore":
         # The usual limit on a whole request would end the download of a large snapshot.
