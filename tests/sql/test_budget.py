@@ -13,6 +13,7 @@ SCHEMA = [
     "CREATE TABLE report (body)",
     "INSERT INTO report VALUES (0)",
     'CREATE VIEW "All pairs" AS SELECT a.n + b.n AS n FROM item a, item b',
+    "CREATE VIEW किताब AS SELECT * FROM [all pairs]",
     "CREATE TABLE shop (id INTEGER PRIMARY KEY)",
     "CREATE TABLE sale (shop REFERENCES Shop ON DELETE CASCADE)",
     "INSERT INTO shop VALUES (1)",
@@ -47,8 +48,9 @@ def execute(member, sql, parameters=([],), *, has_budget=True):
         f"INSERT INTO report SELECT max(n) FROM {numbers(3000)}",
         "INSERT INTO report SELECT zeroblob(1000000) FROM item LIMIT 40",
         encode_flags({"recursive_triggers"}) + "INSERT INTO sale VALUES (1)",
+        "INSERT INTO report SELECT JSON_GROUP_ARRAY(n) FROM item",
+        "DELETE FROM report WHERE body NOT IN किताब",
     ],
-    ids=["join", "select", "view", "trigger", "cascade", "create", "recursion", "large rows", "recursive triggers"],
 )
 def test_costly_write_is_undone(sql):
     """The next write finds the database as it was."""
@@ -67,7 +69,7 @@ def test_cheap_write_needs_no_trial(sql):
 
 
 @pytest.mark.parametrize(
-    "sql", ["UPDATE large SET n = n + 1", "DELETE FROM large WHERE n % 2", "CREATE INDEX by_n ON large (n)"]
+    "sql", ["UPDATE large SET n = n + 1", "DELETE FROM large WHERE n != 'select'", "CREATE INDEX by_n ON large (n)"]
 )
 def test_plain_statement_has_no_budget(sql):
     """Its work is in proportion to its table."""
@@ -103,3 +105,12 @@ def test_members_agree_near_the_limit():
         assert reply == execute(restored, sql, [[rows]])
         kinds.add(type(reply))
     assert kinds == {Result, NeedsTry}
+
+
+def test_compiling_does_not_count():
+    """SQLite's planner reports its work as steps, but only on the members that lack the statement in their cache."""
+    joins = " ".join(f"JOIN u u{number} USING (a, b, c, d, e)" for number in range(1, 5))
+    member = shop()
+    member.execute("CREATE TABLE u (a, b, c, d, e, f, v)", "CREATE INDEX wide ON u (a, b, c, d, e, f)")
+    sql = f"WITH q AS (SELECT u0.v FROM u u0 {joins} UNION ALL SELECT ?) INSERT INTO report SELECT * FROM q"
+    assert execute(member, sql, [[1]]).row_count == 1

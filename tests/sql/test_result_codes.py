@@ -1,5 +1,6 @@
 """Each error of SQLite is either a result, or a fault of its host."""
 
+from contextlib import closing
 from functools import partial
 
 import apsw
@@ -11,14 +12,14 @@ from octopii.version import CLUSTER_VERSION
 from tests.sql.member import Member
 
 RESULTS = """
-    ABORT AUTH AUTH_USER CORRUPT_VTAB INTERRUPT LOCKED LOCKED_VTAB MISMATCH MISUSE RANGE READONLY TOOBIG
+    ABORT AUTH AUTH_USER INTERRUPT LOCKED LOCKED_VTAB MISMATCH MISUSE RANGE READONLY TOOBIG
     CONSTRAINT CONSTRAINT_CHECK CONSTRAINT_COMMITHOOK CONSTRAINT_DATATYPE CONSTRAINT_FOREIGNKEY CONSTRAINT_FUNCTION
     CONSTRAINT_NOTNULL CONSTRAINT_PINNED CONSTRAINT_PRIMARYKEY CONSTRAINT_ROWID CONSTRAINT_TRIGGER CONSTRAINT_UNIQUE
     CONSTRAINT_VTAB ERROR ERROR_KEY ERROR_MISSING_COLLSEQ ERROR_RESERVESIZE ERROR_RETRY ERROR_SNAPSHOT ERROR_UNABLE
 """
 FAULTS = """
     ABORT_ROLLBACK CORRUPT CORRUPT_INDEX CORRUPT_SEQUENCE EMPTY FORMAT FULL INTERNAL LOCKED_SHAREDCACHE MOVED NOLFS
-    NOMEM NOTADB NOTFOUND PERM PROTOCOL SCHEMA
+    CORRUPT_VTAB NOMEM NOTADB NOTFOUND PERM PROTOCOL SCHEMA
 """
 FAULT_FAMILIES = ("BUSY", "CANTOPEN", "IOERR", "READONLY_")
 NO_ERRORS = ("OK", "ROW", "DONE", "NOTICE", "WARNING")
@@ -54,3 +55,23 @@ def test_file_that_cannot_be_written_is_a_fault(tmp_path, monkeypatch):
     monkeypatch.setattr(apsw, "Connection", partial(apsw.Connection, flags=apsw.SQLITE_OPEN_READONLY))
     with pytest.raises(OSError, match="can only read"):
         Database(path)
+
+
+def test_damaged_r_tree_is_a_fault():
+    """SQLite has the same code for a full-text index that does not fit its external table."""
+    member = Member("CREATE VIRTUAL TABLE r USING rtree(id, low, high)", "INSERT INTO r VALUES (1, 1, 1)")
+    with closing(apsw.Connection(member.state_machine._path)) as disk:
+        disk.execute("UPDATE r_node SET data = CAST(x'ffffffff' || substr(data, 5) AS BLOB)")
+    with pytest.raises(OSError, match="CORRUPT_VTAB"):
+        member.execute("INSERT INTO r VALUES (2, 2, 2)")
+
+
+@pytest.mark.parametrize("committed", [0, 2])
+def test_wrong_delete_from_a_contentless_index_is_a_result(committed):
+    """That also holds in the transaction that creates the index."""
+    statements = [
+        "CREATE VIRTUAL TABLE f USING fts5(a, CONTENT = '')",
+        "INSERT INTO f (rowid, a) VALUES (1, 'ant')",
+        *["INSERT INTO f (f, rowid, a) VALUES ('delete', 1, 'ant')"] * 2,
+    ]
+    assert Member(*statements[:committed]).execute(*statements[committed:]).code == apsw.SQLITE_CORRUPT_VTAB

@@ -11,7 +11,7 @@ from collections.abc import Set
 from functools import cached_property
 
 from octopii.sql.messages import Statement
-from octopii.sql.tokens import first_word, tokens, unquote
+from octopii.sql.tokens import first_word, unquote, words
 
 # These decide what an entry does, so a change needs a new cluster version.
 MAX_CHECKS = 10
@@ -25,6 +25,8 @@ MAX_WRITTEN_BYTES = 32 << 20
 
 MAX_PARAMETER_SETS = 200
 """Maximum rows of an `executemany`. An exact count of their steps would have to compile the statement for each."""
+
+_JSON_AGGREGATES = frozenset({"json_group_array", "json_group_object", "jsonb_group_array", "jsonb_group_object"})
 
 
 class OverBudget(Exception):
@@ -40,12 +42,14 @@ class Budget:
         self._is_exact = is_exact
         self._checks = 0
         self._written_bytes = 0
+        self.is_compiling: bool = False
+        """The planner reports steps too, but not on a member that has the statement cached."""
         self.is_spent: bool = False
 
     @cached_property
     def _words(self) -> set[str]:
         """Reading these takes longer than a cheap write, so it is put off until a limit is near."""
-        return {unquote(token).lower() for token in set(tokens(self._statement.text))}
+        return set(words(self._statement.text.lower()))
 
     @cached_property
     def _applies(self) -> bool:
@@ -57,17 +61,20 @@ class Budget:
 
     @property
     def _is_indirect(self) -> bool:
-        return not self._indirect_tables.isdisjoint(self._words)
+        return not self._indirect_tables.isdisjoint(map(unquote, self._words))
 
     def check_start(self, *, has_recursive_triggers: bool) -> None:
         """Raise `OverBudget` if the statement must not even begin."""
-        # A recursion of triggers can exhaust the memory before the first check.
+        # These two can exhaust the memory before the first check. SQLite limits a growing JSON value only from 3.55 on.
+        builds_json = "_group_" in self._statement.sql.lower() and not _JSON_AGGREGATES.isdisjoint(self._words)
         may_recurse = has_recursive_triggers and self._is_indirect
-        if (may_recurse or len(self._statement.parameters) > MAX_PARAMETER_SETS) and self._applies:
+        if (builds_json or may_recurse or len(self._statement.parameters) > MAX_PARAMETER_SETS) and self._applies:
             raise OverBudget
 
     def on_steps(self) -> bool:
         """The statement has taken `STEPS_PER_CHECK` more steps. Return whether it has to stop."""
+        if self.is_compiling:
+            return False
         self._checks += 1
         limit = MAX_RECURSIVE_CHECKS if {"with", "union"} <= self._words else MAX_CHECKS
         if not self._is_exact:

@@ -16,11 +16,6 @@ _RESULT_FAMILIES: Final = frozenset({
 })  # fmt: skip
 """The primary codes of which all extended codes are results."""
 
-_RESULTS: Final = frozenset({
-    apsw.SQLITE_READONLY,  # its extended codes are about the file system
-    apsw.SQLITE_CORRUPT_VTAB,  # an external table of FTS5 does not fit its index
-})  # fmt: skip
-
 _CONFLICTS: Final = frozenset({apsw.SQLITE_LOCKED, apsw.SQLITE_LOCKED_VTAB, apsw.SQLITE_ABORT})
 """A statement changes what it is still reading, such as an R-tree. No other connection can cause these."""
 
@@ -30,11 +25,15 @@ _CHANGED_FUNCTION: Final = (
 )
 
 
-def check_is_result(code: int, message: str, cluster_version: int) -> None:
+def check_is_result(code: int, message: str, cluster_version: int, *, has_external_content: bool = False) -> None:
     """Raise `OSError` if an error with this extended code is a fault of this host."""
-    if code & 0xFF in _RESULT_FAMILIES or code in _RESULTS:
+    has_guards = cluster_version >= SQL_GUARDS_VERSION
+    if code & 0xFF in _RESULT_FAMILIES or (code in _CONFLICTS and has_guards):
         return
-    if code in _CONFLICTS and cluster_version >= SQL_GUARDS_VERSION:
+    if code == apsw.SQLITE_READONLY:  # its extended codes are about the file system
+        return
+    # The one exception to the rule: any wrong write to a full-text index with external content causes this code.
+    if code == apsw.SQLITE_CORRUPT_VTAB and (has_external_content or not has_guards):
         return
     advice = _CHANGED_FUNCTION if code == apsw.SQLITE_CORRUPT_INDEX else ""
     raise OSError(f"SQLite: {message} ({apsw.mapping_extended_result_codes.get(code, code)}){advice}")
