@@ -2,6 +2,9 @@
 
 Goodput is the calls per second that are answered within 10 s. Each point has a new cluster with default settings, and
 is measured once, because it takes three timeouts.
+
+A caller in Python needs more time for a put than its cluster does. So for puts, the servers share one core with busy
+processes, and the caller has the other cores.
 """
 
 import contextlib
@@ -12,16 +15,21 @@ import sys
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
+from typing import TypeVar
 
 from bench import curves, measure, octopii_cluster, releases
 from bench.measure import Effort, Row
 from bench.peers import etcd
 
+T = TypeVar("T")
+
 RELEASE_1_5 = "6be7233c"
 SECONDS = 30.0
+BUSY_PROCESSES = 4
+BUSY_LOOP = "import os, sys\nwhile os.getppid() == int(sys.argv[1]): pass"
 
-RATES = {"commands": (20, 50, 125, 250), "puts": (2_000, 6_000)}
-TITLES = {"commands": "commands of 40 ms", "puts": "puts"}
+RATES = {"commands": (20, 50, 125, 250), "puts": (2_000, 4_000, 8_000)}
+TITLES = {"commands": "commands of 40 ms", "puts": "puts on a slow host"}
 
 
 def rows(effort: Effort) -> Iterator[Row]:
@@ -52,14 +60,31 @@ def rows(effort: Effort) -> Iterator[Row]:
         curves.draw_goodput(plots, "overload.svg")
 
 
+@contextlib.contextmanager
+def _on_slow_host(servers: contextlib.AbstractContextManager[T]) -> Iterator[T]:
+    """Start servers on one busy core. Processes that the block starts get the other cores."""
+    cores = os.sched_getaffinity(0)
+    slow = {min(cores)}
+    with contextlib.ExitStack() as stack:
+        stack.callback(os.sched_setaffinity, 0, cores)
+        os.sched_setaffinity(0, slow)
+        started = stack.enter_context(servers)
+        for _ in range(BUSY_PROCESSES):
+            busy = stack.enter_context(subprocess.Popen([sys.executable, "-c", BUSY_LOOP, str(os.getpid())]))
+            stack.callback(busy.kill)
+        os.sched_setaffinity(0, cores - slow or cores)
+        yield started
+
+
 def _octopii(source: Path | None, call: str, rate: int, seconds: float) -> curves.Point:
     env = None if source is None else os.environ | {"PYTHONPATH": str(source)}
-    with octopii_cluster.serving("--state-machine=bench.open_load:Costly", env=env) as (leader, _):
+    servers = octopii_cluster.serving("--state-machine=bench.open_load:Costly", env=env)
+    with _on_slow_host(servers) if call == "puts" else servers as (leader, _):
         return _offer(call, leader, rate, seconds, env)
 
 
 def _etcd(rate: int, seconds: float) -> curves.Point:
-    with etcd.running() as leader:
+    with _on_slow_host(etcd.running()) as leader:
         return _offer("etcd", leader, rate, seconds, None)
 
 

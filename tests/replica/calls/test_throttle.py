@@ -195,6 +195,18 @@ def test_throttled_client_sends_its_commands_in_batches():
     assert sum(loaded.leader.replica.statistics.commands.seconds.report()["counts"]) < len(calls) / 2
 
 
+def test_client_of_a_slow_node_sends_its_puts_in_batches():
+    """Nothing throttles writes to the store, and one request for each would use up the node's thread."""
+    loaded = LoadedCluster()
+    client = loaded.client()
+    loaded.write(loaded.client(), cost=3)
+    before = loaded.leader.replica.raft.last_index
+    calls = loaded.offer(end_lease, [client], 50, 2.5, after=0.1)
+    loaded.world.run(4)
+    assert all(call.result for call in calls)
+    assert loaded.leader.replica.raft.last_index - before < len(calls) / 3
+
+
 def test_slow_commit_does_not_widen_a_later_backlog():
     """Reads of keys stay quick beside an overload of queries."""
     loaded = LoadedCluster()

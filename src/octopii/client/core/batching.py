@@ -27,6 +27,9 @@ LINGER_SECONDS = 0.04
 """Seconds for which commands are collected behind earlier ones that are throttled. They would wait anyway, and each
 request takes time that the state machine needs."""
 
+MAX_LINGER_SECONDS = 1.0
+"""The same behind requests that are only slow. Up to this limit, it grows with their wait."""
+
 
 class BatchBuilder:
     """Takes the proposals that wait, and submits them as batches of the current session."""
@@ -41,7 +44,7 @@ class BatchBuilder:
         self.node_throttles: bool = True
         """False for a node before 1.6. It reads only a few requests, so small batches would hold up keep-alives."""
         self.next_wake: float = math.inf
-        """The end of `LINGER_SECONDS`; infinite if no commands are being collected."""
+        """When the collected commands are sent; infinite if there are none."""
         self.size: BatchSize = BatchSize()
         self.session: ClientSession | None = None
         self._pending_session: PendingSessionOpen | None = None
@@ -64,7 +67,7 @@ class BatchBuilder:
             return
         if self._inflight.was_throttled and self.would_overtake:
             return
-        if now < self._inflight.throttled_until and self._lingers(session, now):
+        if session.open_batches and self._lingers(session, now):
             return
         self.next_wake = math.inf
         while self._calls.waiting and (calls := self._take_calls(session)):
@@ -73,10 +76,19 @@ class BatchBuilder:
             self._inflight.submit(batch)
 
     def _lingers(self, session: ClientSession, now: float) -> bool:
-        oldest = next(iter(session.open_batches.values()), None)
-        if oldest is None or now < oldest.sent_at + 5 * LINGER_SECONDS:  # so short a queue might run empty meanwhile
+        oldest = next(iter(session.open_batches.values()))
+        waited = now - oldest.sent_at
+        if waited < 5 * LINGER_SECONDS:  # so short a queue might run empty meanwhile
             return False
-        self.next_wake = min(self.next_wake, now + LINGER_SECONDS)
+        if now < self._inflight.throttled_until:
+            seconds = LINGER_SECONDS
+        elif oldest.request_id and oldest.address == self._inflight.endpoints.current and len(session.open_batches) > 1:
+            # The node's own thread may be the limit. It needs far less for one large request than for many small ones.
+            time_left = self._calls.waiting[-1].deadline - now
+            seconds = min(waited / 2, time_left / 10, MAX_LINGER_SECONDS)
+        else:
+            return False
+        self.next_wake = min(self.next_wake, now + seconds)
         return now < self.next_wake
 
     @property

@@ -34,6 +34,8 @@ calls. Otherwise the client asks again. A broken connection is a CONNECTION_LOST
 except that the client dials the next address at once, and gives up an SQL statement after `MAX_LOST_NODES`.
 """
 
+import math
+
 from octopii.client.core.batching import BatchBuilder
 from octopii.client.core.failures import format_reasons, lost_before, may_pass_alone
 from octopii.client.core.inflight import InflightRequests
@@ -282,7 +284,7 @@ class RetryPolicy:
                 text = "timed out before the query had returned"
             reasons = format_reasons(endpoints.unreachable) if endpoints.tried_all else ""
             return CallTimeout(f"{text}; no node is reachable now: {reasons}" if reasons else text)
-        if call.pending_send is None and self._batches.would_overtake:
+        if call.pending_send is None and (self._batches.would_overtake or self._batches.next_wake < math.inf):
             return OverloadTimeout("the cluster is overloaded: this call has timed out behind earlier ones, unsent")
         refusal = call.refusal or self.last_refusal
         if refusal is not None and refusal.kind in NOT_APPLIED_KINDS:
