@@ -207,6 +207,20 @@ def test_client_of_a_slow_node_sends_its_puts_in_batches():
     assert loaded.leader.replica.raft.last_index - before < len(calls) / 3
 
 
+def test_outage_is_no_overload_for_a_client_that_was_collecting_writes():
+    """A handler of `NoLeader` has to get the calls that begin later."""
+    loaded = LoadedCluster()
+    client = loaded.client()
+    loaded.write(loaded.client(), cost=3)
+    loaded.offer(end_lease, [client], 50, 1.5, after=0.1)
+    loaded.world.run(1.6)
+    for node in loaded.cluster.nodes.values():
+        node.crash()
+    loaded.world.run(20)
+    loaded.cluster.wait(late := end_lease(client))
+    assert type(late.error) is NoLeader
+
+
 def test_slow_commit_does_not_widen_a_later_backlog():
     """Reads of keys stay quick beside an overload of queries."""
     loaded = LoadedCluster()

@@ -27,8 +27,9 @@ LINGER_SECONDS = 0.04
 """Seconds for which commands are collected behind earlier ones that are throttled. They would wait anyway, and each
 request takes time that the state machine needs."""
 
-MAX_LINGER_SECONDS = 1.0
-"""The same behind requests that are only slow. Up to this limit, it grows with their wait."""
+MAX_LINGER_SECONDS = 0.8
+"""Maximum seconds for which commands are collected behind requests that are slow, but not throttled. A client that
+closes waits a little longer for the release of its locks."""
 
 
 class BatchBuilder:
