@@ -114,3 +114,11 @@ def test_compiling_does_not_count():
     member.execute("CREATE TABLE u (a, b, c, d, e, f, v)", "CREATE INDEX wide ON u (a, b, c, d, e, f)")
     sql = f"WITH q AS (SELECT u0.v FROM u u0 {joins} UNION ALL SELECT ?) INSERT INTO report SELECT * FROM q"
     assert execute(member, sql, [[1]]).row_count == 1
+
+
+def test_write_has_a_trial_beside_a_full_text_index_of_a_view():
+    """The index compiles that view in the middle of a statement, and only once for each connection."""
+    member = shop()
+    member.execute("CREATE VIRTUAL TABLE f USING fts5(n, content='ALL pairs', content_rowid=n)")
+    assert execute(member, "INSERT INTO report SELECT n FROM f('2')") == NeedsTry()
+    assert execute(member, "INSERT INTO report VALUES (1)").row_count == 1

@@ -8,6 +8,7 @@ import pytest
 
 from octopii.sql.engine.database import Database
 from octopii.sql.engine.result_codes import check_is_result
+from octopii.sql.messages import Execute, Statement, decode_reply, encode
 from octopii.version import CLUSTER_VERSION
 from tests.sql.member import Member
 
@@ -75,3 +76,17 @@ def test_wrong_delete_from_a_contentless_index_is_a_result(committed):
         *["INSERT INTO f (f, rowid, a) VALUES ('delete', 1, 'ant')"] * 2,
     ]
     assert Member(*statements[:committed]).execute(*statements[committed:]).code == apsw.SQLITE_CORRUPT_VTAB
+
+
+def test_search_of_rows_that_its_statement_deletes_is_a_result():
+    """SQLite reports corruption, although this full-text table is an ordinary and sound one."""
+    member = Member(
+        "CREATE VIRTUAL TABLE f USING fts5(a)",
+        "INSERT INTO f VALUES ('ant'), ('ant'), ('ant')",
+        "CREATE TABLE t (a UNIQUE)",
+        "INSERT INTO t VALUES (1)",
+        "CREATE TRIGGER g AFTER UPDATE ON t BEGIN DELETE FROM f WHERE rowid = new.a + 1; END",
+    )
+    sql = "INSERT INTO t SELECT rowid + 0 * length(a) FROM f('ant') ORDER BY rank ON CONFLICT DO UPDATE SET a = a"
+    applied = decode_reply(member.state_machine.apply(encode(Execute([Statement(sql)], turn=0))))
+    assert applied.reply.code == apsw.SQLITE_CORRUPT_VTAB

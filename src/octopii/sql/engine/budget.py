@@ -10,6 +10,7 @@ names in the schema, because SQLite's authorizer does not see a cached statement
 from collections.abc import Set
 from functools import cached_property
 
+from octopii.sql.engine.connection_state import ConnectionState
 from octopii.sql.messages import Statement
 from octopii.sql.tokens import first_word, unquote, words
 
@@ -34,11 +35,11 @@ class OverBudget(Exception):
 
 
 class Budget:
-    """What one run of a statement has spent. `indirect_tables` are those of `ConnectionState`."""
+    """What one run of a statement has spent."""
 
-    def __init__(self, statement: Statement, indirect_tables: Set[str], *, is_exact: bool) -> None:
+    def __init__(self, statement: Statement, state: ConnectionState, *, is_exact: bool) -> None:
         self._statement = statement
-        self._indirect_tables = indirect_tables
+        self._state = state
         self._is_exact = is_exact
         self._checks = 0
         self._written_bytes = 0
@@ -57,18 +58,19 @@ class Budget:
             return True
         if first_word(self._statement.text) not in ("insert", "replace", "update", "delete", "with"):
             return False
-        return {"update", "from"} <= self._words or self._is_indirect
+        return {"update", "from"} <= self._words or self._mentions(self._state.indirect_tables)
 
-    @property
-    def _is_indirect(self) -> bool:
-        return not self._indirect_tables.isdisjoint(map(unquote, self._words))
+    def _mentions(self, names: Set[str]) -> bool:
+        return not names.isdisjoint(map(unquote, self._words))
 
     def check_start(self, *, has_recursive_triggers: bool) -> None:
         """Raise `OverBudget` if the statement must not even begin."""
         # These two can exhaust the memory before the first check. SQLite limits a growing JSON value only from 3.55 on.
-        builds_json = "_group_" in self._statement.sql.lower() and not _JSON_AGGREGATES.isdisjoint(self._words)
-        may_recurse = has_recursive_triggers and self._is_indirect
-        if (builds_json or may_recurse or len(self._statement.parameters) > MAX_PARAMETER_SETS) and self._applies:
+        builds_json = "_group_" in self._statement.sql.lower() and self._mentions(_JSON_AGGREGATES)
+        may_recurse = has_recursive_triggers and self._mentions(self._state.indirect_tables)
+        # A full-text table compiles its view within a statement's steps, and only once for each connection.
+        is_uncountable = self._state.has_indexed_view or len(self._statement.parameters) > MAX_PARAMETER_SETS
+        if (builds_json or may_recurse or is_uncountable) and self._applies:
             raise OverBudget
 
     def on_steps(self) -> bool:

@@ -23,8 +23,8 @@ AUTOMERGE_ROW_ID: Final = 2
 """The row of the table NAME_stat in which FTS3 and FTS4 store their only setting."""
 
 _LOADED_ON_DEMAND: Final = "SELECT name FROM sqlite_schema WHERE type IN ('table', 'view') AND rootpage = 0"
-# FTS5 accepts any prefix of an option's name, so only a table without options certainly lacks `content`.
-_WITH_CONTENT_OPTION: Final = f"{_LOADED_ON_DEMAND} AND type = 'table' AND sql LIKE '%fts%=%'"
+_FULL_TEXT: Final = "SELECT 1 FROM sqlite_schema t WHERE type = 'table' AND rootpage = 0 AND instr(lower(sql), 'fts')"
+_NAMES_VIEW: Final = "EXISTS (SELECT 1 FROM sqlite_schema WHERE type = 'view' AND instr(lower(t.sql), lower(name)))"
 _VIEWS_AND_TRIGGERED: Final = "SELECT tbl_name FROM sqlite_schema WHERE type IN ('trigger', 'view')"
 
 
@@ -48,8 +48,9 @@ class ConnectionState:
         self._watched_tables: set[str] = set()  # a write to one of them changes the settings in memory
         for name in self.shadow_tables:
             self._watch(name)
-        self.has_external_content: Final = bool(self._query(_WITH_CONTENT_OPTION))
-        """Whether a full-text table may rely on its user to keep its index right."""
+        self.has_full_text: Final = bool(self._query(_FULL_TEXT))
+        self.has_indexed_view: Final = bool(self._query(f"{_FULL_TEXT} AND instr(sql, '=') AND {_NAMES_VIEW}"))
+        """Whether a full-text table may take its content from a view."""
         self.indirect_tables: Final = self._find_indirect_tables()
         """In lower case, the views, and the tables whose writes can fire a trigger, also through foreign keys."""
 

@@ -25,15 +25,15 @@ _CHANGED_FUNCTION: Final = (
 )
 
 
-def check_is_result(code: int, message: str, cluster_version: int, *, has_external_content: bool = False) -> None:
+def check_is_result(code: int, message: str, cluster_version: int, *, has_full_text: bool = False) -> None:
     """Raise `OSError` if an error with this extended code is a fault of this host."""
     has_guards = cluster_version >= SQL_GUARDS_VERSION
     if code & 0xFF in _RESULT_FAMILIES or (code in _CONFLICTS and has_guards):
         return
     if code == apsw.SQLITE_READONLY:  # its extended codes are about the file system
         return
-    # The one exception to the rule: any wrong write to a full-text index with external content causes this code.
-    if code == apsw.SQLITE_CORRUPT_VTAB and (has_external_content or not has_guards):
+    # The one exception to the rule: mistaken statements on a sound full-text table cause this code too.
+    if code == apsw.SQLITE_CORRUPT_VTAB and (has_full_text or not has_guards):
         return
     advice = _CHANGED_FUNCTION if code == apsw.SQLITE_CORRUPT_INDEX else ""
     raise OSError(f"SQLite: {message} ({apsw.mapping_extended_result_codes.get(code, code)}){advice}")
