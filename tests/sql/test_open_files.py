@@ -135,3 +135,25 @@ def test_forked_process_leaves_the_connection_open(tmp_path):
     """A rollback there would change SQLite's WAL index, which is memory that the parent shares."""
     output = subprocess.check_output([sys.executable, "-c", FORKING, tmp_path], cwd=ROOT, timeout=60)
     assert output == b"closed 0\n"
+
+
+def test_temporary_file_is_freed_without_the_interpreter_lock(monkeypatch):
+    """`os.close` releases that lock, so it has to close the last descriptor. The node's heartbeats go on meanwhile."""
+    member = Member("CREATE TABLE t (n)")
+    close, open_at_close = os.close, []
+
+    def count_temporary():
+        return sum("-temporary-" in path.name for path in open_files(member.state_machine.scratch_dir))
+
+    def record(descriptor):
+        if "-temporary-" in os.readlink(f"/proc/self/fd/{descriptor}"):
+            open_at_close.append(count_temporary())
+        close(descriptor)
+
+    monkeypatch.setattr(os, "close", record)
+    member.begin(
+        f"WITH large AS MATERIALIZED (SELECT zeroblob(100000) AS b FROM {numbers(100)}) "
+        "INSERT INTO t SELECT count(b) FROM large"
+    )
+    assert open_at_close == [1]
+    assert not count_temporary()
