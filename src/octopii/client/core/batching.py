@@ -28,8 +28,8 @@ LINGER_SECONDS = 0.04
 request takes time that the state machine needs."""
 
 MAX_LINGER_SECONDS = 0.8
-"""Maximum seconds for which commands are collected behind requests that are slow, but not throttled. A client that
-closes waits a little longer for the release of its locks."""
+"""Maximum seconds for which commands are collected behind requests that are slow, but not throttled. It has to stay
+below the time for which a closing client waits for the release of its locks."""
 
 
 class BatchBuilder:

@@ -284,7 +284,8 @@ class RetryPolicy:
                 text = "timed out before the query had returned"
             reasons = format_reasons(endpoints.unreachable) if endpoints.tried_all else ""
             return CallTimeout(f"{text}; no node is reachable now: {reasons}" if reasons else text)
-        was_collected = call.deadline <= self._batches.next_wake < math.inf
+        is_outage = endpoints.current is None or self.last_refusal is not None  # nothing resets `next_wake` then
+        was_collected = self._batches.next_wake < math.inf and not is_outage
         if call.pending_send is None and (self._batches.would_overtake or was_collected):
             return OverloadTimeout("the cluster is overloaded: this call has timed out behind earlier ones, unsent")
         refusal = call.refusal or self.last_refusal
