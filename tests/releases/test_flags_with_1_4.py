@@ -5,6 +5,7 @@ from contextlib import closing
 import pytest
 
 from octopii import BlockingClient, sql
+from octopii.version import CLUSTER_VERSION
 from tests.support.mixed_releases import assert_agreement, releases, start  # noqa: F401  (a fixture)
 from tests.support.processes import Servers
 
@@ -35,6 +36,6 @@ def test_flag_is_refused_until_the_last_member_is_upgraded(tmp_path, releases): 
             assert_agreement(cluster, client, version=5)
 
             start(cluster, 1, releases["present"])
-            assert_agreement(cluster, client, version=6)
+            assert_agreement(cluster, client, version=CLUSTER_VERSION)
             db.executescript(REPLACE)
             assert db.execute("SELECT * FROM gone").fetchall() == [(1,)]

@@ -2,6 +2,7 @@
 
 import copy
 import gc
+import os
 import subprocess
 import sys
 from contextlib import closing
@@ -12,6 +13,7 @@ import pytest
 from octopii import sql
 from octopii.sql.engine import quick, reads, vfs
 from octopii.testing.cluster import LocalCluster
+from tests.sql.long_queries import numbers
 from tests.sql.member import Member
 from tests.support.descriptors import descriptor_targets
 from tests.tidy import ROOT
