@@ -14,6 +14,8 @@ SCHEMA = [
     "INSERT INTO report VALUES (0)",
     'CREATE VIEW "All pairs" AS SELECT a.n + b.n AS n FROM item a, item b',
     "CREATE VIEW किताब AS SELECT * FROM [all pairs]",
+    "CREATE VIEW post AS SELECT 1",
+    "CREATE VIRTUAL TABLE post_search USING fts5(a, tokenize=porter)",  # it has no content from that view
     "CREATE TABLE shop (id INTEGER PRIMARY KEY)",
     "CREATE TABLE sale (shop REFERENCES Shop ON DELETE CASCADE)",
     "INSERT INTO shop VALUES (1)",

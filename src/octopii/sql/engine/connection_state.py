@@ -19,12 +19,12 @@ from typing import Any, Final
 
 import apsw
 
+from octopii.sql.tokens import unquote, words
+
 AUTOMERGE_ROW_ID: Final = 2
 """The row of the table NAME_stat in which FTS3 and FTS4 store their only setting."""
 
 _LOADED_ON_DEMAND: Final = "SELECT name FROM sqlite_schema WHERE type IN ('table', 'view') AND rootpage = 0"
-_FULL_TEXT: Final = "SELECT 1 FROM sqlite_schema t WHERE type = 'table' AND rootpage = 0 AND instr(lower(sql), 'fts')"
-_NAMES_VIEW: Final = "EXISTS (SELECT 1 FROM sqlite_schema WHERE type = 'view' AND instr(lower(t.sql), lower(name)))"
 _VIEWS_AND_TRIGGERED: Final = "SELECT tbl_name FROM sqlite_schema WHERE type IN ('trigger', 'view')"
 
 
@@ -48,8 +48,11 @@ class ConnectionState:
         self._watched_tables: set[str] = set()  # a write to one of them changes the settings in memory
         for name in self.shadow_tables:
             self._watch(name)
-        self.has_full_text: Final = bool(self._query(_FULL_TEXT))
-        self.has_indexed_view: Final = bool(self._query(f"{_FULL_TEXT} AND instr(sql, '=') AND {_NAMES_VIEW}"))
+        virtual_tables = self._query("SELECT sql FROM sqlite_schema WHERE type = 'table' AND rootpage = 0")
+        mentioned = {unquote(word) for (sql,) in virtual_tables for word in words(sql.lower())}
+        views = self._query("SELECT name FROM sqlite_schema WHERE type = 'view'")
+        self.has_full_text: Final = not mentioned.isdisjoint(("fts3", "fts4", "fts5"))
+        self.has_indexed_view: Final = self.has_full_text and any(name.lower() in mentioned for (name,) in views)
         """Whether a full-text table may take its content from a view."""
         self.indirect_tables: Final = self._find_indirect_tables()
         """In lower case, the views, and the tables whose writes can fire a trigger, also through foreign keys."""
