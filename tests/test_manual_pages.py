@@ -5,6 +5,7 @@ import contextlib
 import re
 import sqlite3
 import sys
+from datetime import UTC, datetime, timedelta
 from types import ModuleType
 from unittest import mock
 
@@ -150,3 +151,15 @@ def test_the_elections_of_the_page_on_coordination(cluster, type_page):
 def test_the_page_on_status(type_page):
     """The status comes from the shared node."""
     assert type_page("docs/status.md")["status"]["id"] == 1
+
+
+def test_auction_of_the_guide_closes_a_lot_at_its_date(octopii_cluster, monkeypatch):
+    """The job finds the cluster by itself."""
+    auction = module_of("docs/guide.md", "auction", "class Auction")
+    cluster = octopii_cluster(auction.Auction, nodes=1)
+    monkeypatch.setenv("OCTOPII_CLUSTER", cluster.addresses[1])
+    ends = datetime.now(UTC) + timedelta(seconds=1)
+    with BlockingWorker(cluster.client, auction.close_lot):
+        cluster.client.call(auction.Auction.offer, "vase", ends)
+        wait_until(lambda: not cluster.client.call(auction.Auction.is_open, "vase"))
+        assert datetime.now(UTC) >= ends

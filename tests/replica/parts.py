@@ -10,6 +10,7 @@ from octopii.raft import ConfState, RawNode
 from octopii.replica.apply.members import Member, Members
 from octopii.replica.apply.work import ApplyResult, CapturedSnapshot, SnapshotManifest, SnapshotWritten
 from octopii.replica.calls.proposals import ProposalQueue
+from octopii.replica.calls.query_time import QueryTime
 from octopii.replica.cluster.histories import HistoryCheck
 from octopii.replica.cluster.peers import Peers
 from octopii.replica.core.actions import ActionQueue
@@ -23,6 +24,7 @@ from octopii.replica.core.writer import ReadyWriter
 from octopii.replica.disk.data_directory import DataDirectory
 from octopii.sim.filesystem import MemoryFileSystem
 from octopii.state_machine import SnapshotChunks
+from octopii.version import CLUSTER_VERSION
 from octopii.wire.entries import ReplicatedTime
 
 
@@ -67,6 +69,9 @@ class Parts:
         self.writer = ReadyWriter(self.node, on_snapshot_durable=lambda _manifest: None)
         self.pipeline = ApplyPipeline(config, self.outbox, directory, self.node.logger)
         self.proposals = ProposalQueue(self.node, iter(range(1000)))
+        self.query_time = QueryTime(
+            self.node, self.replicated_clock, self.pipeline, self.proposals.propose_system, lambda: CLUSTER_VERSION
+        )
 
 
 def write_snapshot(parts: Parts, data: bytes) -> SnapshotManifest:

@@ -174,6 +174,7 @@ PEER_MESSAGES: list[peer_messages.PeerMessage] = [
     peer_messages.RelayedReply(5, requests.Done(1, 9)),
     peer_messages.TunnelState(5, is_closed=True),
     RECEIPT,
+    peer_messages.TimeRequest(),
 ]
 ENTRIES = [Entry(3, 11, EntryKind.NORMAL, b"data"), Entry(4, 12, EntryKind.MEMBERSHIP, b"")]
 RAFT = [

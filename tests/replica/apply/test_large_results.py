@@ -26,7 +26,7 @@ def ask(queries: QueryQueue, client: str, *commands: bytes) -> None:
 def test_what_was_not_run_is_run_after_the_first_results() -> None:
     """A work item may return fewer results than it has queries. The others follow, one client at a time."""
     parts = Parts()
-    queries = QueryQueue(parts.node, parts.pipeline, iter(range(100)))
+    queries = QueryQueue(parts.node, parts.pipeline, parts.query_time, iter(range(100)))
     queries.query("a", Query(request_id=1, consistency=Consistency.STALE, commands=[b"1", b"2"], timeout_ns=10**10))
     ask(queries, "b", b"3")
     [work] = parts.outbox.take(None).work
@@ -36,11 +36,14 @@ def test_what_was_not_run_is_run_after_the_first_results() -> None:
     actions = parts.outbox.take(None)
     assert (actions.replies, actions.work) == (
         [("a", QueryReply(1, [b"one"], more=True))],
-        [QueryWork(2, [b"2"], False)],
+        [QueryWork(2, [b"2"], False, dispatched_at=parts.clock.now)],
     )
     queries.on_result(QueryResult(2, [b"two"], None))
     actions = parts.outbox.take(None)
-    assert (actions.replies, actions.work) == ([("a", QueryReply(1, [b"two"]))], [QueryWork(3, [b"3"], False)])
+    assert (actions.replies, actions.work) == (
+        [("a", QueryReply(1, [b"two"]))],
+        [QueryWork(3, [b"3"], False, dispatched_at=parts.clock.now)],
+    )
     queries.on_result(QueryResult(3, [b"three"], None))
     assert parts.outbox.take(None).replies == [("b", QueryReply(1, [b"three"]))]
     assert queries.pending == (0, 0)
@@ -49,7 +52,7 @@ def test_what_was_not_run_is_run_after_the_first_results() -> None:
 def test_a_client_that_does_not_read_gets_no_more_results() -> None:
     """Its queries wait until it has read what was sent, or until their timeout. Those of others continue."""
     parts = Parts()
-    queries = QueryQueue(parts.node, parts.pipeline, iter(range(100)))
+    queries = QueryQueue(parts.node, parts.pipeline, parts.query_time, iter(range(100)))
     unread = {"a"}
     parts.node.connections.is_full = unread.__contains__
     queries.query("a", Query(request_id=1, consistency=Consistency.STALE, commands=[b"1", b"2"], timeout_ns=10**10))
@@ -75,7 +78,7 @@ def test_a_client_that_does_not_read_gets_no_more_results() -> None:
 
 def stuck_client(parts: Parts) -> QueryQueue:
     """Return a queue in which client "a" does not read, and has two postponed queries."""
-    queries = QueryQueue(parts.node, parts.pipeline, iter(range(100)))
+    queries = QueryQueue(parts.node, parts.pipeline, parts.query_time, iter(range(100)))
     parts.node.connections.is_full = lambda origin: origin == "a"
     ask(queries, "a", b"1", b"2", b"3")
     queries.on_result(QueryResult(1, [b"one"], None))
@@ -88,7 +91,7 @@ def test_postponed_queries_give_way_to_other_clients() -> None:
     parts = Parts(max_pending_calls=2)
     ask(stuck_client(parts), "b", b"4")
     actions = parts.outbox.take(None)
-    assert actions.work == [QueryWork(2, [b"4"], False)]
+    assert actions.work == [QueryWork(2, [b"4"], False, dispatched_at=parts.clock.now)]
     assert [(origin, type(reply)) for origin, reply in actions.replies] == [("a", Failure)]
 
 
@@ -104,7 +107,7 @@ def test_a_client_that_reads_keeps_its_postponed_queries() -> None:
 def test_one_large_batch_keeps_no_client_out() -> None:
     """While it runs, another client has its share of the limit, again and again, but no more."""
     parts = Parts(max_pending_calls=4, max_connections=2)
-    queries = QueryQueue(parts.node, parts.pipeline, iter(range(100)))
+    queries = QueryQueue(parts.node, parts.pipeline, parts.query_time, iter(range(100)))
     ask(queries, "a", *[b"1"] * 4)
     for token in (2, 3):
         ask(queries, "b", b"2", b"3")
@@ -138,7 +141,7 @@ def test_observed_queries_are_bounded_in_bytes() -> None:
     """Small ones always have room, and a client that leaves frees its bytes."""
     parts = Parts(max_pending_bytes=4 << 20)
     parts.leadership.has_no_cluster = False
-    subscriptions = Subscriptions(parts.node, parts.health, parts.pipeline, iter(range(100)))
+    subscriptions = Subscriptions(parts.node, parts.health, parts.pipeline, parts.query_time, iter(range(100)))
     for client in "ab":
         for number, query in enumerate([bytes(1 << 20)] * 5 + [b"small"]):
             subscriptions.handle_request(client, Observe(number, query))

@@ -50,7 +50,7 @@ def test_a_read_index_that_a_dead_process_asked_for_confirms_nothing() -> None:
     parts.leadership.leader = 2
     parts.raft.read_index = contexts.append  # type: ignore[method-assign, assignment]
     for process in (1, 2):
-        reads = QueryQueue(parts.node, parts.pipeline, numbers(process))
+        reads = QueryQueue(parts.node, parts.pipeline, parts.query_time, numbers(process))
         query = requests.Query(
             request_id=7, consistency=Consistency.LINEARIZABLE, commands=[b"GET x"], timeout_ns=10**10
         )

@@ -34,7 +34,7 @@ class Node(Parts):
 
     def __init__(self):
         super().__init__()
-        self.queries = reads.QueryQueue(self.node, self.pipeline, iter(range(100)))
+        self.queries = reads.QueryQueue(self.node, self.pipeline, self.query_time, iter(range(100)))
         self.state = Locked()
         self.applier = Applier(self.state, timer=float)
 

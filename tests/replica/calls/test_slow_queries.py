@@ -30,7 +30,7 @@ def start(parts: Parts, queries: QueryQueue, consistency: Consistency, **seconds
 def test_earlier_deadlines_run_first_and_do_not_wait_for_the_job() -> None:
     """Each result is sent once, and only the client of the slow query hears that it runs."""
     parts = Parts()
-    queries = QueryQueue(parts.node, parts.pipeline, iter(range(100)))
+    queries = QueryQueue(parts.node, parts.pipeline, parts.query_time, iter(range(100)))
     work = start(parts, queries, Consistency.STALE, patient=30, endless=10, hurried=1)
     assert work.commands == [b"hurried", b"endless", b"patient"]
     began = parts.clock.now
@@ -47,7 +47,7 @@ def test_earlier_deadlines_run_first_and_do_not_wait_for_the_job() -> None:
 def test_an_interrupted_query_is_not_repeated_when_the_lease_has_ended() -> None:
     """The others of its work item are, and their results are not sent before that."""
     parts = Parts()
-    queries = Leased(parts.node, parts.pipeline, iter(range(100)))
+    queries = Leased(parts.node, parts.pipeline, parts.query_time, iter(range(100)))
     work = start(parts, queries, Consistency.LEASE, first=10, endless=10)
     queries.lease_holds = False
     queries.on_slow_query(work.token, [b"1"], 1, parts.clock.now, notifies=False)

@@ -43,7 +43,9 @@ class Served:
     def __init__(self) -> None:
         self.parts = Parts()
         self.parts.leadership.leader = 2
-        self.part = Subscriptions(self.parts.node, self.parts.health, self.parts.pipeline, iter(range(1000)))
+        self.part = Subscriptions(
+            self.parts.node, self.parts.health, self.parts.pipeline, self.parts.query_time, iter(range(1000))
+        )
         self.replies: list[tuple[object, Reply]] = []
         self.submitted: list[ObserveWork] = []
 

@@ -127,7 +127,7 @@ def test_a_client_that_cannot_move_is_served_by_the_sick_node(cluster):
 def test_queries_behind_a_slow_one_leave_its_work_item():
     """Each caller gets exactly one last reply."""
     parts = Parts()
-    queries = QueryQueue(parts.node, parts.pipeline, iter(range(100)))
+    queries = QueryQueue(parts.node, parts.pipeline, parts.query_time, iter(range(100)))
     for client in ("quick", "slow", "waiting"):
         queries.query(client, query(Consistency.STALE))
     queries.on_dispatched(0)

@@ -7,6 +7,7 @@ from octopii.replica.apply.work import RestoreResult
 from octopii.replica.calls.conditions import ConditionalProposals
 from octopii.replica.calls.proposals import ProposalQueue
 from octopii.replica.calls.proposer import EntryProposer
+from octopii.replica.calls.query_time import QueryTime
 from octopii.replica.calls.reads import QueryQueue
 from octopii.replica.calls.result_checks import ResultChecksCoordinator
 from octopii.replica.calls.shortage import Shortage
@@ -36,8 +37,15 @@ class CallGroup:
         self.result_checks: Final = ResultChecksCoordinator(node, self.proposals.propose_system)
         self.cluster_upgrades: ClusterUpgrades = ClusterUpgrades(node, self.proposals, self.result_checks)
         self.conditional: Final = ConditionalProposals(node, self.upgrades, self.cluster_upgrades)
-        self.queries: Final = QueryQueue(node, core.pipeline, numbers)
-        self.subscriptions: Final = Subscriptions(node, core.health, core.pipeline, numbers)
+        self.query_time: Final = QueryTime(
+            node,
+            core.replicated_clock,
+            core.pipeline,
+            self.proposals.propose_system,
+            lambda: self.cluster_upgrades.active_version,
+        )
+        self.queries: Final = QueryQueue(node, core.pipeline, self.query_time, numbers)
+        self.subscriptions: Final = Subscriptions(node, core.health, core.pipeline, self.query_time, numbers)
         self.throttle: Final = Throttle(node, core.pipeline, self.serve)
 
     def serve(self, origin: Origin, request: requests.CallRequest, principal: str) -> None:
@@ -57,6 +65,8 @@ class CallGroup:
         """Retry and expire calls, and activate the versions that all members support."""
         self.proposals.tick()
         self.queries.tick()
+        if self.query_time.next_wake is not None:
+            self.query_time.review()
         if self.throttle.flows:
             self.throttle.tick()
         if self.subscriptions.by_client:

@@ -8,6 +8,8 @@ A query about a lock has a subject, an attempt or a queue, and runs only when th
 those who wait cost nothing until it is their turn. The lock is idle until its next holder hears of that, so such a
 change starts the next run as early as `MAX_SHARE` allows. That run includes whatever else is due.
 
+A query that has read the clock also runs when the replicated time has advanced, which `query_time.py` sees to.
+
 Nothing is stored for a subscription but a digest of the last result that was sent. So a subscription may skip results,
 and always reaches the newest one.
 
@@ -15,15 +17,17 @@ A query that was interrupted does not run again for the same subscriptions: the 
 """
 
 from collections.abc import Iterable
+from functools import partial
 from itertools import islice
 
 import xxhash
 
 from octopii.replica.apply.work import ObserveResult, ObserveWork
+from octopii.replica.calls.query_time import MAX_WAIT_SECONDS, QueryTime
 from octopii.replica.calls.subscription import Subscription
 from octopii.replica.core.actions import ActionQueue
 from octopii.store.messages import RESERVED
-from octopii.wire.entries import CommandResult
+from octopii.wire.entries import CommandResult, ReplicatedTime
 from octopii.wire.requests import QueryReply, encode_result, is_interrupted, limit_result
 
 MAX_RUNS_PER_SECOND = 20
@@ -35,6 +39,9 @@ RUN_SECONDS = 0.005
 """Time after which a run begins no further query, because commands are waiting."""
 
 MAX_QUERIES_PER_RUN = 1000
+
+TIME_STEP_SECONDS = 0.5
+"""Minimum time between two runs for a new replicated time alone. Every entry brings one, even a write of a key."""
 
 
 class Observation(Subscription):
@@ -53,8 +60,9 @@ class Observation(Subscription):
 class ObservedQueries:
     """The queries of all subscriptions that have begun, either of the user's state machine or of the built-in store."""
 
-    def __init__(self, outbox: ActionQueue, *, for_store: bool = False) -> None:
+    def __init__(self, outbox: ActionQueue, time: QueryTime, *, for_store: bool = False) -> None:
         self._outbox = outbox
+        self._time = time
         self._for_store = for_store
         self._interval = 1 / (MAX_STORE_RUNS_PER_SECOND if for_store else MAX_RUNS_PER_SECOND)
         self._subscriptions: dict[bytes, dict[Observation, None]] = {}  # by query
@@ -65,6 +73,9 @@ class ObservedQueries:
         self._running: list[bytes] = []
         self._not_before = 0.0
         self._has_share_at = 0.0  # from then on, `MAX_SHARE` allows another run
+        self.clock_readers: dict[bytes, ReplicatedTime] = {}
+        """The queries that have read the clock in their last run, and the time that they saw."""
+        self._next_time_step = 0.0
         self.slow_query: bytes | None = None
         """The query that is known to be running."""
         self.next_run: float | None = None
@@ -85,14 +96,29 @@ class ObservedQueries:
             if not others:
                 del self._subscriptions[subscription.query]
                 self._due.pop(subscription.query, None)
+                self.clock_readers.pop(subscription.query, None)
                 del self._queries[subscription.subject][subscription.query]
                 if not self._queries[subscription.subject]:
                     del self._queries[subscription.subject]
 
     def on_room(self, subscription: Observation) -> None:
         """The client has acknowledged enough to get more. It may have missed a result."""
-        if subscription.query in self._subscriptions:
-            self._due.setdefault(subscription.query)
+        self._run_again(subscription.query)
+
+    def _run_again(self, query: bytes) -> None:
+        if query in self._subscriptions:
+            self._due.setdefault(query)
+
+    def follow_time(self, now: float) -> None:
+        """Keep the replicated time advancing, and run the `clock_readers` when it has."""
+        self._time.refresh(now)
+        if now < self._next_time_step:
+            return
+        applied = self._time.applied
+        for query, seen in self.clock_readers.items():
+            if seen != applied:
+                self._next_time_step = now + TIME_STEP_SECONDS
+                self._run_again(query)
 
     def on_state_change(self, subjects: Iterable[str | None] | None = ()) -> None:
         """Commands have changed the state, and these subjects. None stands for all: a snapshot was restored."""
@@ -135,8 +161,21 @@ class ObservedQueries:
                 for each in self._observers(query):
                     each.send(self._outbox, found)
                     self.remove(each)
-            elif query in self._subscriptions:
+            elif query in self._subscriptions and not self._awaits_time(query, result, now):
                 self._send(self._subscriptions[query], limit_result(found))
+
+    def _awaits_time(self, query: bytes, result: ObserveResult, now: float) -> bool:
+        """Note whether a query has read the clock. Return whether its result is dropped, to run with a newer time."""
+        if query not in result.clock_readers:
+            self.clock_readers.pop(query, None)
+            return False
+        is_followed = query in self.clock_readers
+        self.clock_readers[query] = self._time.applied
+        is_slow = result.seconds > MAX_WAIT_SECONDS  # a second run could miss the client's timeout
+        if is_followed or is_slow or not self._time.refresh(now):
+            return False
+        self._time.wait(partial(self._run_again, query), now)
+        return True
 
     def on_slow_query(self, query: bytes, *, notifies: bool) -> bool:
         """Note that a query is running, and return whether anybody waits for it. With `notifies`, tell the clients."""

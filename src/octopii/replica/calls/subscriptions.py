@@ -22,6 +22,7 @@ from octopii.errors import OctopiiError, Overloaded, TooLarge
 from octopii.program import plain_size
 from octopii.replica.apply.work import ApplyResult, HistoryRead, ObserveResult, QueryWork, RestoreResult, WatchResult
 from octopii.replica.calls.observed_queries import Observation, ObservedQueries
+from octopii.replica.calls.query_time import QueryTime
 from octopii.replica.calls.reads import QueryOverdue
 from octopii.replica.calls.subscription import Subscription
 from octopii.replica.calls.watches import Watches, WatchSubscription
@@ -75,7 +76,12 @@ class Subscriptions:
     """See the module's docstring. While `by_client` is empty, the replica calls only `handle_request`."""
 
     def __init__(
-        self, node: LocalNode, health: PeerHealthTable, pipeline: ApplyPipeline, request_numbers: Iterator[int]
+        self,
+        node: LocalNode,
+        health: PeerHealthTable,
+        pipeline: ApplyPipeline,
+        time: QueryTime,
+        request_numbers: Iterator[int],
     ) -> None:
         self._node = node
         self._health = health
@@ -86,8 +92,8 @@ class Subscriptions:
         self.pending_reads: Final[dict[bytes, ReadIndexRequest]] = {}
         """The read indexes that the leader has not confirmed yet, by context."""
         self._confirmed: list[ReadIndexRequest] = []  # those that this node has not applied yet
-        self._queries = ObservedQueries(node.outbox)
-        self._store_queries = ObservedQueries(node.outbox, for_store=True)
+        self._queries = ObservedQueries(node.outbox, time)
+        self._store_queries = ObservedQueries(node.outbox, time, for_store=True)
         self._watches = Watches(node.outbox)
         self._starting: dict[Subscription, int] = {}  # in the order of arrival, which is the value
         self._arrived = 0
@@ -310,6 +316,8 @@ class Subscriptions:
         elif self._fresh_at < oldest and self._is_behind_others(oldest):
             self._end_all(self._failure("applies entries later than other members"), but=self._queries.slow_query)
             self.have_moved = self.may_move
+        if self._queries.clock_readers:
+            self._queries.follow_time(now)
         if self.by_client and now >= self._next_read:
             self._next_read = now + min(timeout / 2, ALIVE_SECONDS)
             for context in [context for context, read in self.pending_reads.items() if read.requested_at < oldest]:

@@ -20,6 +20,7 @@ from collections.abc import Collection
 import msgspec
 
 from octopii.raft.quorum import committed_index
+from octopii.replica.apply.clock_reading import ClockReading
 from octopii.replica.core.local_node import LocalNode
 from octopii.wire.entries import ReplicatedTime
 from octopii.wire.peer_messages import MemberStatus
@@ -51,16 +52,24 @@ class ReplicatedClock:
         self._voters_ahead: int | None = None  # the voters' median, as in `PeerClock`; None if it is unknown
         self._counted_until = node.clock.now
         self._countable = 0.0  # seconds that may still be counted before the next tick
+        self.reading: ClockReading = ClockReading()
+        """The newest reading of the current leader's clock."""
 
     def tick(self) -> None:
         """As leader, count the time since the last tick. Compare the wall clocks of the voters."""
         node = self._node
         if node.leadership.is_leader:
             self._advance()
+            self.reading = ClockReading(self._time, node.clock.now)
         # A tick may be late by one interval. Any further time is lost: to make up for it would end durations early.
         is_counting = node.leadership.is_leader and node.availability.write_refusal is None
         self._counted_until, self._countable = node.clock.now, 2 * node.config.tick_interval if is_counting else 0.0
         self._voters_ahead = self._median_ahead()
+
+    def on_leadership_change(self) -> None:
+        """Forget the former leader's clock. After an outage, the date of the new one jumps ahead."""
+        node = self._node
+        self.reading = ClockReading(self.read(), node.clock.now) if node.leadership.is_leader else ClockReading()
 
     def read(self) -> ReplicatedTime:
         """The replicated time now: what a leader writes into an entry, and tells the other members."""
@@ -94,6 +103,8 @@ class ReplicatedClock:
         now = self._node.clock.now
         self._peers[peer] = PeerClock(status.wall - int(now * 1e9), now)
         leader = self._node.leadership.leader
+        if peer == leader:
+            self.reading = ClockReading(status.time, now)
         if peer == leader or (not leader and peer in self._node.directory.membership.members.by_id):
             self.continue_from(status.time)
 
