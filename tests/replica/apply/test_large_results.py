@@ -36,13 +36,13 @@ def test_what_was_not_run_is_run_after_the_first_results() -> None:
     actions = parts.outbox.take(None)
     assert (actions.replies, actions.work) == (
         [("a", QueryReply(1, [b"one"], more=True))],
-        [QueryWork(2, [b"2"], False, dispatched_at=parts.clock.now)],
+        [QueryWork(2, [b"2"], False)],
     )
     queries.on_result(QueryResult(2, [b"two"], None))
     actions = parts.outbox.take(None)
     assert (actions.replies, actions.work) == (
         [("a", QueryReply(1, [b"two"]))],
-        [QueryWork(3, [b"3"], False, dispatched_at=parts.clock.now)],
+        [QueryWork(3, [b"3"], False)],
     )
     queries.on_result(QueryResult(3, [b"three"], None))
     assert parts.outbox.take(None).replies == [("b", QueryReply(1, [b"three"]))]
@@ -91,7 +91,7 @@ def test_postponed_queries_give_way_to_other_clients() -> None:
     parts = Parts(max_pending_calls=2)
     ask(stuck_client(parts), "b", b"4")
     actions = parts.outbox.take(None)
-    assert actions.work == [QueryWork(2, [b"4"], False, dispatched_at=parts.clock.now)]
+    assert actions.work == [QueryWork(2, [b"4"], False)]
     assert [(origin, type(reply)) for origin, reply in actions.replies] == [("a", Failure)]
 
 

@@ -6,13 +6,14 @@ from itertools import pairwise
 import pytest
 
 from octopii import CommandError, StateMachine
-from octopii.replica.apply.work import QueryResult
+from octopii.replica.apply.work import ObserveResult, QueryResult
+from octopii.replica.calls import reads
+from octopii.replica.calls.observed_queries import Observation, ObservedQueries
 from octopii.replica.calls.query_time import MAX_WAIT_SECONDS
-from octopii.replica.calls.reads import QueryQueue
 from octopii.sql import SqliteStateMachine
 from octopii.sql.messages import Read, Statement, encode
 from octopii.version import CLUSTER_VERSION, QUERY_TIME_VERSION
-from octopii.wire.requests import Consistency, Failure, Query, QueryReply
+from octopii.wire.requests import Consistency, Query, QueryReply
 from octopii.wire.subscriptions import Event, Observe, Unsubscribe
 from tests.replica.deploys import result, running
 from tests.replica.parts import Parts
@@ -184,7 +185,7 @@ def test_sql_read_writes_nothing(tmp_path):
 @pytest.mark.parametrize(("timeout", "longest"), [(0.05, 0.02), (2.0, 0.2), (60.0, MAX_WAIT_SECONDS + 0.02)])
 def test_request_waits_once_for_a_time_that_cannot_be_logged(timeout, longest):
     """Its queries then see the time of the newest entry."""
-    cluster = quiet_cluster(election_timeout=1.0)
+    cluster = quiet_cluster(election_timeout=2.0)
     stall_disks(cluster)
     began = cluster.world.now
     found = ask(cluster, cluster.followers[0], *[b"now"] * 5, timeout=timeout)
@@ -201,7 +202,7 @@ def test_waiting_query_holds_up_no_other():
     assert not waiting
 
 
-def test_waiting_query_is_refused_when_its_node_closes():
+def test_waiting_query_is_answered_when_its_node_closes():
     """A caller in the node's process would otherwise wait for its whole timeout."""
     cluster = quiet_cluster(1)
     stall_disks(cluster)
@@ -211,7 +212,7 @@ def test_waiting_query_is_refused_when_its_node_closes():
     cluster.leader.stall_disk(False)
     assert replica.calls.queries.pending == (1, 3)
     replica.close()
-    assert [type(reply) for _, reply in replica.outbox.take(None).replies] == [Failure]
+    assert [type(reply) for _, reply in replica.outbox.take(None).replies] == [QueryReply]
 
 
 def test_follower_asks_no_leader_of_an_earlier_release():
@@ -222,17 +223,93 @@ def test_follower_asks_no_leader_of_an_earlier_release():
     assert cluster.world.now - began < 0.03
 
 
-def test_query_that_cannot_run_twice_in_its_timeout_keeps_its_result():
-    """It would otherwise never succeed on a quiet cluster."""
+def begin_work(*commands):
+    """Return a follower whose apply thread is the test, and its work item. The first query has read an old time."""
     parts = Parts()
-    queries = QueryQueue(parts.node, parts.pipeline, parts.query_time, iter(range(100)))
-    queries.query("client", query(b"report", consistency=Consistency.STALE))
+    parts.leadership.leader = 2
+    queries = reads.QueryQueue(parts.node, parts.pipeline, parts.query_time, iter(range(100)))
+    for command in commands:
+        queries.query(command, query(command))
+    queries.start_round()
+    queries.on_read_index(bytes(8), 0)
     queries.on_dispatched(0)
     [work] = parts.outbox.take(None).work
+    work.seen_times[0] = parts.pipeline.applied_time
+    return parts, queries, work
+
+
+def sent_results(parts):
+    return [reply.results for _, reply in parts.outbox.take(None).replies]
+
+
+def test_query_that_cannot_run_twice_in_its_timeout_keeps_its_result():
+    """It would otherwise never succeed on a quiet cluster."""
+    parts, queries, work = begin_work(b"report")
     work.times.extend([0.0, 6.0])
     parts.clock.now += 6.0
-    queries.on_result(QueryResult(work.token, [b"old"], None, is_outdated=True))
-    assert parts.outbox.take(None).replies == [("client", QueryReply(1, [b"old"], False, 6_000_000))]
+    queries.on_result(QueryResult(work.token, [b"old"], None))
+    assert sent_results(parts) == [[b"old"]]
+
+
+def test_outdated_result_waits_a_little_for_a_slow_query_of_its_work_item():
+    """Other results are sent as soon as the next query turns out to be slow."""
+    parts, queries, work = begin_work(b"now", b"slow")
+    for seconds, expected in [(0.2, []), (MAX_WAIT_SECONDS, [[b"old"]])]:
+        parts.clock.now += seconds
+        queries.on_slow_query(work.token, [b"old"], 1, parts.clock.now, notifies=False)
+        assert sent_results(parts) == expected
+
+
+@pytest.mark.parametrize("is_kept", [True, False])
+def test_first_result_needs_no_apply_thread_unless_it_is_too_large_to_keep(is_kept, monkeypatch):
+    """A slow call may hold up that thread beyond the timeout."""
+    monkeypatch.setattr(reads, "MAX_KEPT_BYTES", 3 if is_kept else 2)
+    parts, queries, work = begin_work(b"now")
+    work.times.extend([0.0, 0.0])
+    queries.on_result(QueryResult(work.token, [b"old"], None))
+    assert sent_results(parts) == []
+    parts.clock.now += MAX_WAIT_SECONDS
+    parts.query_time.resume_late()
+    assert (sent_results(parts), len(queries.confirmed)) == (([[b"old"]], 0) if is_kept else ([], 1))
+
+
+def test_query_on_a_restarted_follower_does_not_wait_for_the_regular_status():
+    """The leader sends that only four times in an election timeout."""
+    cluster = quiet_cluster(election_timeout=10.0)
+    node = cluster.followers[0]
+    node.stop()
+    node.start()
+    cluster.world.run_until(lambda: bool(node.replica.leadership.leader), what="it knows the leader")
+    began = cluster.world.now
+    assert age_of_time(cluster, node) < ABOUT_A_SECOND
+    assert cluster.world.now - began < 0.1
+
+
+def test_second_observer_waits_for_the_same_entry():
+    """Its arrival runs the query again, which must not send the old time to both."""
+    cluster = quiet_cluster(1)
+    node = cluster.leader
+    node.slow_sync = 0.2
+    began = node.wall / 1e9
+    first = cluster.request(node, Observe(1, b"now"))
+    cluster.world.run(0.02)
+    second = cluster.request(node, Observe(1, b"now"))
+    cluster.world.run(0.5)
+    assert observed_times(first)[0] == observed_times(second)[0] > began - ABOUT_A_SECOND
+
+
+def test_observer_of_a_slow_query_waits_only_for_its_second_run():
+    """The share of the apply thread would add nine times the first one."""
+    parts = Parts()
+    observed = ObservedQueries(parts.outbox, parts.query_time)
+    observed.add(Observation(origin="client", request_id=1, query=b"now"))
+    observed.maybe_run(parts.clock.now)
+    observed.on_result(ObserveResult([b"old"], 0.4, False, None, clock_readers={b"now"}), parts.clock.now)
+    assert sent_results(parts) == []
+    parts.clock.now += MAX_WAIT_SECONDS
+    parts.query_time.resume_late()
+    observed.maybe_run(parts.clock.now)
+    assert [work.queries for work in parts.outbox.take(None).work] == [[b"now"]]
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])

@@ -83,6 +83,8 @@ class CallGroup:
         self.result_checks.reported[peer] = status.result_checks
         self.upgrades.on_peer_version(peer, status.command_version)
         self.cluster_upgrades.on_member_status(peer, status)
+        if self.query_time.next_wake is not None:  # this may be the first time that a new leader tells
+            self.query_time.review()
 
     def on_peer_disconnected(self, peer: int) -> None:
         """Forget the versions of a member, because it may come back with another program."""

@@ -23,7 +23,7 @@ from itertools import islice
 import xxhash
 
 from octopii.replica.apply.work import ObserveResult, ObserveWork
-from octopii.replica.calls.query_time import MAX_WAIT_SECONDS, QueryTime
+from octopii.replica.calls.query_time import QueryTime
 from octopii.replica.calls.subscription import Subscription
 from octopii.replica.core.actions import ActionQueue
 from octopii.store.messages import RESERVED
@@ -39,6 +39,9 @@ RUN_SECONDS = 0.005
 """Time after which a run begins no further query, because commands are waiting."""
 
 MAX_QUERIES_PER_RUN = 1000
+
+MAX_REPEATED_SECONDS = 0.5
+"""A slower query gives its first result with an outdated time, because a second run could miss the client's timeout."""
 
 TIME_STEP_SECONDS = 0.5
 """Minimum time between two runs for a new replicated time alone. Every entry brings one, even a write of a key."""
@@ -75,6 +78,7 @@ class ObservedQueries:
         self._has_share_at = 0.0  # from then on, `MAX_SHARE` allows another run
         self.clock_readers: dict[bytes, ReplicatedTime] = {}
         """The queries that have read the clock in their last run, and the time that they saw."""
+        self._awaiting_time: set[bytes] = set()
         self._next_time_step = 0.0
         self.slow_query: bytes | None = None
         """The query that is known to be running."""
@@ -111,7 +115,7 @@ class ObservedQueries:
 
     def follow_time(self, now: float) -> None:
         """Keep the replicated time advancing, and run the `clock_readers` when it has."""
-        self._time.refresh(now)
+        self._time.request()
         if now < self._next_time_step:
             return
         applied = self._time.applied
@@ -171,11 +175,16 @@ class ObservedQueries:
             return False
         is_followed = query in self.clock_readers
         self.clock_readers[query] = self._time.applied
-        is_slow = result.seconds > MAX_WAIT_SECONDS  # a second run could miss the client's timeout
-        if is_followed or is_slow or not self._time.refresh(now):
-            return False
-        self._time.wait(partial(self._run_again, query), now)
-        return True
+        is_slow = result.seconds > MAX_REPEATED_SECONDS
+        if not (is_followed or is_slow) and self._time.needs_newer(self._time.applied, now):
+            self._awaiting_time.add(query)
+            self._time.wait(partial(self._end_wait, query), now)
+        return query in self._awaiting_time
+
+    def _end_wait(self, query: bytes) -> None:
+        self._awaiting_time.discard(query)
+        self._not_before = 0.0  # `MAX_SHARE` would delay a first result by nine times its dropped run
+        self._run_again(query)
 
     def on_slow_query(self, query: bytes, *, notifies: bool) -> bool:
         """Note that a query is running, and return whether anybody waits for it. With `notifies`, tell the clients."""

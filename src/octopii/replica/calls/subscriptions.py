@@ -233,6 +233,8 @@ class Subscriptions:
     def _on_state(self, store_revision: int, subjects: Sequence[str] | None, *, has_changed: bool) -> None:
         if has_changed:
             self._queries.on_state_change()
+        elif self._queries.clock_readers:
+            self._queries.follow_time(self._node.clock.now)
         if store_revision != self._store_revision:
             self._store_revision = store_revision
             self._store_queries.on_state_change(subjects)

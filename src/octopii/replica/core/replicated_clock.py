@@ -15,12 +15,12 @@ know. A new leader continues from what it last heard from the leader before it, 
 applied. No clock decides who leads, or whether commands are accepted.
 """
 
+import math
 from collections.abc import Collection
 
 import msgspec
 
 from octopii.raft.quorum import committed_index
-from octopii.replica.apply.clock_reading import ClockReading
 from octopii.replica.core.local_node import LocalNode
 from octopii.wire.entries import ReplicatedTime
 from octopii.wire.peer_messages import MemberStatus
@@ -52,15 +52,13 @@ class ReplicatedClock:
         self._voters_ahead: int | None = None  # the voters' median, as in `PeerClock`; None if it is unknown
         self._counted_until = node.clock.now
         self._countable = 0.0  # seconds that may still be counted before the next tick
-        self.reading: ClockReading = ClockReading()
-        """The newest reading of the current leader's clock."""
+        self._leader_time: tuple[ReplicatedTime, float] | None = None  # the current leader's newest, and when it came
 
     def tick(self) -> None:
         """As leader, count the time since the last tick. Compare the wall clocks of the voters."""
         node = self._node
         if node.leadership.is_leader:
             self._advance()
-            self.reading = ClockReading(self._time, node.clock.now)
         # A tick may be late by one interval. Any further time is lost: to make up for it would end durations early.
         is_counting = node.leadership.is_leader and node.availability.write_refusal is None
         self._counted_until, self._countable = node.clock.now, 2 * node.config.tick_interval if is_counting else 0.0
@@ -68,8 +66,17 @@ class ReplicatedClock:
 
     def on_leadership_change(self) -> None:
         """Forget the former leader's clock. After an outage, the date of the new one jumps ahead."""
-        node = self._node
-        self.reading = ClockReading(self.read(), node.clock.now) if node.leadership.is_leader else ClockReading()
+        self._leader_time = None
+
+    def age(self, logged: ReplicatedTime, moment: float) -> float:
+        """Seconds by which a logged time was behind at a local moment; infinite until the leader has told its time."""
+        known = (self.read(), self._node.clock.now) if self._node.leadership.is_leader else self._leader_time
+        if known is None:
+            return math.inf
+        time, known_at = known
+        # Only the date advances in an outage, and only the monotonic time keeps its pace if system clocks are set back.
+        behind = max(time.monotonic - logged.monotonic, time.utc - logged.utc) / 1e9
+        return behind + moment - known_at
 
     def read(self) -> ReplicatedTime:
         """The replicated time now: what a leader writes into an entry, and tells the other members."""
@@ -104,7 +111,7 @@ class ReplicatedClock:
         self._peers[peer] = PeerClock(status.wall - int(now * 1e9), now)
         leader = self._node.leadership.leader
         if peer == leader:
-            self.reading = ClockReading(status.time, now)
+            self._leader_time = status.time, now
         if peer == leader or (not leader and peer in self._node.directory.membership.members.by_id):
             self.continue_from(status.time)
 
