@@ -6,10 +6,11 @@ from functools import cached_property
 from typing import Any, Final
 
 import msgspec
-from msgspec.inspect import CustomType
+from msgspec.inspect import CustomType, DictType, FrozenSetType
 
+from octopii.typed.encoding.canonical import omitted_defaults
 from octopii.typed.encoding.factories import default_factory
-from octopii.typed.encoding.hints import field_with, type_nodes
+from octopii.typed.encoding.hints import field_with, split_hint, type_nodes
 from octopii.typed.encoding.none_defaults import REFUSES_NONE
 from octopii.typed.encoding.pydantic_models import is_model
 from octopii.typed.encoding.stored_types import COLLECTIONS, StoredType, Translator, encode
@@ -55,6 +56,13 @@ class Codec:
         self.types.extend(CustomType(cls) for cls in translator.classes(hint) if cls in COLLECTIONS)
         if problems := problems + find_problems(self.types):
             raise type_error(problems)
+        # Unlike `types`, the `nodes` include the fields of models. They have their declared classes by now.
+        self.classes: Final = {split_hint(node.cls).origin for node in nodes if hasattr(node, "cls")}
+        """The records and enums within the type."""
+        self.omits_defaults: Final = any(map(omitted_defaults, self.classes))
+        key_nodes = type_nodes(tuple(node.key_type for node in nodes if isinstance(node, DictType)))
+        self.may_vary: Final = self.omits_defaults or FrozenSetType in map(type, key_nodes)
+        """Whether members may encode equal values differently, unless these are `canonical`."""
         dump = stored.dump
         self.encode: Final[Callable[[Any], bytes]] = encode if dump is None else lambda value: encode(dump(value))
         """Encodes a value, with dicts in their order. It may raise `TypeError`, but only `decode` checks the type."""
