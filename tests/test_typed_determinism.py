@@ -1,11 +1,14 @@
 """`check_determinism` with typed classes as people write them."""
 
+import math
 import os
 import random
 import subprocess
 import sys
+from dataclasses import dataclass
 from datetime import UTC, datetime
 
+import msgspec
 import pytest
 
 from octopii import TypedStateMachine, command
@@ -90,3 +93,68 @@ def test_the_error_shows_typed_results_as_values():
     with pytest.raises(NotDeterministic, match=r"expected: \('result', \[[\d.e-]+\]\)\n.*, \[[\d.e-]+\]\)$") as caught:
         check_determinism(Dice, [Dice.throw.encode()], other_processes=False)
     assert isinstance(caught.value.found[1], bytes)
+
+
+@dataclass
+class Parcel:
+    currency: str = "EUR"
+    weight: float = math.nan
+
+
+class Label(msgspec.Struct, omit_defaults=True, frozen=True):
+    currency: str = "EUR"
+
+
+class Depot(TypedStateMachine, transactional=True):
+    parcels: list[Parcel]
+    labels: list[Label]
+    ids: set[int]
+
+    @command
+    def fill(self) -> None:
+        self.parcels.append(Parcel())
+        self.ids.update([24, 16, 8])
+
+    @command
+    def loop_over_built_in_set(self) -> list[int]:
+        return list(set(self.ids))
+
+    @command
+    def loop_over_copy(self) -> list[int]:
+        return list(self.ids.copy())
+
+    @command
+    def compare_records(self) -> bool:
+        return self.parcels[0] == Parcel()
+
+    @command
+    def look_for_nan(self) -> bool:
+        return math.isnan(self.parcels[0].weight)
+
+    @command
+    def print_label(self) -> Label:
+        self.labels.append(Label(self.parcels[0].currency))
+        return self.labels[-1]
+
+
+NAN_IS_NEVER_EQUAL = pytest.mark.skipif(Parcel() != Parcel(), reason="this Python compares the fields one by one")
+
+
+@pytest.mark.parametrize(
+    ("method", "advice"),
+    [
+        (Depot.loop_over_built_in_set, r"set\(self.ids\)"),
+        pytest.param(Depot.compare_records, "NaN", marks=NAN_IS_NEVER_EQUAL),
+    ],
+)
+def test_difference_after_a_restore_names_its_cause(method, advice):
+    """The snapshot is complete, but restores neither the table of a set nor the identity of NaN."""
+    with pytest.raises(NotDeterministic, match=advice) as caught:
+        check_determinism(Depot, [Depot.fill.encode(), method.encode()], other_processes=False)
+    assert (caught.value.cause, caught.value.position) == (Cause.SNAPSHOT, 1)
+
+
+@pytest.mark.parametrize("method", [Depot.loop_over_copy, Depot.look_for_nan, Depot.print_label])
+def test_correct_use_of_restored_values_passes(method):
+    """These commands follow the advice, or store a struct that omits its defaults."""
+    check_determinism(Depot, [Depot.fill.encode(), method.encode()], other_processes=False)
