@@ -3,7 +3,7 @@
 import contextlib
 import functools
 from collections.abc import Callable, Mapping
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
@@ -24,6 +24,9 @@ from octopii.typed.evolution.call_fields import FieldChecks
 from octopii.typed.evolution.defaults import FactoryFields
 from octopii.typed.evolution.numbering import Numbering
 from octopii.typed.evolution.shape_changes import changes_text
+from octopii.typed.evolution.shapes import shape_from_type
+from octopii.typed.leniency import warn_once
+from octopii.typed.machine import declared_types
 from octopii.version import CALLER_CHECKS_VERSION
 
 MAX_REMEMBERED_DESCRIPTIONS = 1024
@@ -108,6 +111,26 @@ class CallerChecks:
         if conflicts or not fields:
             return conflicts, None
         try:
-            return [], FieldChecks(method, fields) or None
+            checks = FieldChecks(method, fields)
         except ValueError as error:
             return [str(error)], None
+        for record, field in checks.lacking:
+            if not method.is_query and self._may_write_back(method.owner, record):
+                warn_once(
+                    f"a caller of {name}() has older types, without {record}.{field}. If it reads a stored {record} "
+                    f"and writes it back, {field} is reset. Update that caller, or let commands change single fields"
+                )
+        return [], checks or None
+
+    def _may_write_back(self, owner: Any, record: str) -> bool:
+        """Whether a class both stores and returns a record. Other records cannot come from its state."""
+        stored = [each.hint for each in declared_types(owner).values()]
+        returned = []
+        for method in self._methods.values():
+            with contextlib.suppress(TypeError):  # a call of the method reports it
+                returned.append(method.result_type)
+        return _contains(stored, record) and _contains(returned, record)
+
+
+def _contains(hints: list[Any], record: str) -> bool:
+    return any(node.name == record for hint in hints for node in shape_from_type(hint))

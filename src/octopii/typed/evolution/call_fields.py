@@ -117,6 +117,8 @@ class FieldChecks:
         self._shape: Final[Shape] = []  # the method's, with a node for each place in the caller's types
         self._places: Final[dict[tuple[int, int, str], int]] = {}
         self._checks: Final[dict[int, list[_Check]]] = {}
+        self.lacking: Final[list[tuple[str, str]]] = []
+        """The optional fields that the caller does not know, each with the name of its record first."""
         try:
             self._own, self._defaults = _shape_with_defaults(method)
         except TypeError:  # a call of the method reports it
@@ -164,6 +166,7 @@ class FieldChecks:
             self._shape[place] = msgspec.structs.replace(node, fields=fields)
             if place:
                 self._checks[place] = [*_field_checks(node, self._theirs[record][0]), *self._default_checks(at, record)]
+                self.lacking.extend(_lacking_fields(node, self._theirs[record][0]))
         else:
             self._shape[place] = msgspec.structs.replace(node, items=tuple(added))
         return place
@@ -215,6 +218,13 @@ def _field_checks(record: ShapeNode, theirs: _Defaults) -> Iterator[_Check]:
         if place >= len(record.fields) if record.is_array else key not in keys:
             text = f"the cluster has no field {record.name}.{key}, so its value would be dropped"
             yield _Check(place + (record.tag is not None) if record.is_array else key, default, text)
+
+
+def _lacking_fields(record: ShapeNode, theirs: _Defaults) -> Iterator[tuple[str, str]]:
+    for place, field in enumerate(record.fields):
+        is_known = place < len(theirs) if record.is_array else field.key in (*theirs, UNSET_KEY)
+        if not is_known and not field.is_required:
+            yield record.name, field.name
 
 
 _Default: TypeAlias = tuple[Any, Callable[[], Any]]
