@@ -246,8 +246,8 @@ def test_initial_state_keeps_its_hash():
     assert b"EUR" in msgspec.msgpack.encode(till.receipts)
 
 
-def test_added_field_keeps_the_hash_of_its_initial_value():
-    """A restore creates an instance for the value of a new field, while the outbox of the replica is active."""
+def test_instance_created_in_a_command_has_the_usual_initial_state():
+    """The hash of an initial state does not depend on where its instance is created."""
 
     class Filled(TypedStateMachine):
         receipt: Receipt = Receipt(1, copied("EUR"))
