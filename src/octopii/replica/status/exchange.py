@@ -43,7 +43,7 @@ class StatusExchange(msgspec.Struct):
             self.node.outbox.send(peer, self.cluster.measurements.address_status(peer, addressed))
 
     def on_member_status(self, peer: int, status: MemberStatus) -> None:
-        """Note where the log of a member ends, for nodes that do not lead. It is 0 if a crash may lose entries."""
+        """Note where the log of a member ends, in case Raft does not know. It is 0 if a crash may lose entries."""
         if status.log_index:
             self.log_ends[peer] = status.log_index
 
