@@ -149,3 +149,10 @@ def test_a_reader_may_close_the_pipe(crashed):
     with subprocess.Popen([OCTOPII, "history", crashed[0]], stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
         process.stdout.close()
         assert (process.stderr.read(), process.wait()) == (b"", 0)
+
+
+def test_the_directory_of_octopii_dev_stands_for_its_node(directory, tmp_path):
+    """Its data is one level further down."""
+    shutil.copytree(directory, tmp_path / ".octopii-dev" / "node")
+    (tmp_path / ".octopii-dev" / "made-by-octopii-dev").touch()
+    assert history(tmp_path / ".octopii-dev") == history(directory)

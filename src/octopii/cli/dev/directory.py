@@ -1,5 +1,6 @@
 """The directory in which `octopii dev` keeps its data."""
 
+import os
 import shutil
 from pathlib import Path
 
@@ -8,6 +9,11 @@ from octopii.walrus.filesystem import RealFileSystem
 
 NAME = ".octopii-dev"
 _MARKER = "made-by-octopii-dev"
+
+
+def find_data_directory(path: Path) -> Path:
+    """Return the data directory inside a directory of `octopii dev`, and any other path as it is."""
+    return path / "node" if os.path.exists(path / _MARKER) else path
 
 
 class DevDirectory:
