@@ -16,6 +16,7 @@ from octopii.typed import command_table
 from octopii.typed.call_marks import split_checked
 from octopii.typed.classes import ClassInfo, describe_classes
 from octopii.typed.commands import CommandTable
+from octopii.typed.machine import saved_fields
 from octopii.typed.parts import inner_state_machines, routed_parts, write_detector
 from octopii.version import CLUSTER_VERSION
 
@@ -42,6 +43,8 @@ class Program(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the class defines `next_wakeup`."""
     classes: list[ClassInfo] = []
     """The typed classes, so that clients can find the part that runs a method."""
+    saved_fields: dict[str, str] = {}
+    """For each "Class.field" that has to be equal on all members, how the key of its hash begins."""
     transactional: tuple[str, ...] = ()
     """The names of the classes that have this keyword."""
     commands: CommandTable | None = None
@@ -92,6 +95,7 @@ def describe_program(state_machine: StateMachine, *, renamed_from: str = "") -> 
         renamed_from=renamed_from,
         parts=tuple(type(unwrap(part)).__name__ for prefix, part in inner.items() if prefix),
         classes=classes,
+        saved_fields=saved_fields(state_machine),
         has_wakeups=type(state_machine).next_wakeup is not StateMachine.next_wakeup,
         transactional=TransactionalClasses(state_machine).declared,
         code=code_hash(state_machine),

@@ -125,7 +125,7 @@ def check_determinism(
         if queries is None
         else as_commands(queries, "queries")
     )
-    comparison = _Comparison(
+    comparison = RunComparison(
         factory,
         encoded_commands,
         encoded_queries,
@@ -135,15 +135,10 @@ def check_determinism(
     )
     if (rejection := comparison.rejection_summary()) and not _in_hypothesis_test():
         warnings.warn(f"there was little to check: {rejection}", stacklevel=2)  # noqa: TID251  (in every release)
-    comparison.check_repeat(other_processes=other_processes)
-    if other_processes:
-        comparison.check_other_processes()
-    comparison.check_queries()
-    comparison.check_views()
-    comparison.check_restore()
+    comparison.check_all(other_processes=other_processes)
 
 
-class _Comparison:
+class RunComparison:
     """The first run, and the comparison of the others with it."""
 
     def __init__(
@@ -163,6 +158,25 @@ class _Comparison:
         self._compare_snapshots = compare_snapshots
         self._seeds = range(1, hash_seeds + 1)
         self._first_result = self._run_commands(commands)
+        self._initial_differences: set[str] = set()
+
+    def check_all(self, *, other_processes: bool) -> None:
+        """Raise `NotDeterministic` for the first run that differs."""
+        self.check_repeat(other_processes=other_processes)
+        if other_processes:
+            self.check_other_processes()
+        self.check_queries()
+        self.check_views()
+        self.check_restore()
+
+    def describe_initial_state(self) -> str:
+        """Name the typed fields that the runs so far have begun with different values; empty if there are none."""
+        names = ", ".join(sorted(self._initial_differences))
+        return names and (
+            f"the initial value of {names} differs between runs, so it would differ between nodes: use a constant in "
+            "__init__ or as the default, and set the real value with a command. If nodes already run this class, first "
+            "run octopii snapshot create --every-node, and see docs/troubleshooting.md"
+        )
 
     def rejection_summary(self) -> str:
         """Return a description of the first error if the state machine rejected every command, or ""."""
@@ -310,6 +324,7 @@ class _Comparison:
     ) -> NotDeterministic | None:
         """Run the commands with `run`, and return the difference to `base`, which is the result of `run_base`."""
         other = run(self._commands)
+        self._initial_differences.update(name for name, _ in other.initial.items() - base.initial.items())
         position = self._first_difference(base, other)
         if position is None:
             return self._difference_at_the_end(cause, base, other, name)
@@ -365,6 +380,8 @@ class _Comparison:
         )
         if isinstance(expected, bytes) and state_types(create_state_machine(self._factory)):
             error.args = (_with_cause(what, cause),)
+        if note := self.describe_initial_state():
+            error.add_note(note)
         return error
 
 

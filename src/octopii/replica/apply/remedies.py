@@ -7,7 +7,8 @@ from typing import Final
 
 _CAUSES: Final = (
     "If nothing has changed, look for a command or an SQL function that reads the system clock or random numbers "
-    "(octopii.testing.check_determinism helps), or for a different build of SQLite.\n"
+    "(octopii.testing.check_determinism helps), for an __init__ or a default that does so, or for a different build "
+    "of SQLite.\n"
 )
 
 AGAINST_RECEIPT: Final = (
