@@ -277,3 +277,49 @@ def test_a_fault_of_snapshots_that_a_node_survives_is_a_warning(check, old, new)
 def test_an_included_state_machine_passes(name):
     """Its snapshot can be restored without a node."""
     assert invoke("check", name).stdout.decode() == f"{name}: no problems found\n"
+
+
+@pytest.mark.parametrize("hint", ["Row", "dict[str, list[Row]]"])
+def test_a_type_parameter_in_a_field_is_named(check, hint):
+    """The class has no `Any` that its author could look for."""
+    _, lines = check(f"""
+from typing import Generic, TypeVar
+Row = TypeVar("Row")
+class Table(TypedStateMachine, Generic[Row]):
+    rows: {hint}
+class App(Table[int]): ...
+""")
+    assert "App.rows has the type parameter Row" in lines[0]
+
+
+def test_an_attribute_that_is_no_state_gets_advice_that_works(check):
+    """A logger cannot be declared as a field."""
+    _, lines = check("class App(TypedStateMachine):\n    def __init__(self): self.log = object()")
+    assert "a class attribute without an annotation, or functools.cached_property" in lines[0]
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("value", ["uuid.UUID(int=1)", "float('nan')"])
+def test_a_wakeup_that_is_no_number_is_blamed_on_its_method(check, value):
+    """Neither `compact` nor the command is at fault."""
+    source = "class App(TypedStateMachine):\n    @command\n    def go(self): pass\n"
+    code, lines = check(f"{source}    def next_wakeup(self): return {value}", "--run")
+    assert (code, len(lines)) == (1, 2)
+    assert lines[0].startswith("problem: next_wakeup() has to return seconds")
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("declaration", "body", "code", "kind"),
+    [
+        ("key: str\n    def __init__(self): self.key = uuid.uuid4().hex", "pass", 1, "problem"),
+        ("key: float = time.time()", "pass", 1, "problem"),
+        ("key: float\n    def __init__(self): self.key = time.time()", "self.key = 0.0", 0, "warning"),
+    ],
+)
+def test_an_initial_value_that_differs_is_named(check, declaration, body, code, kind):
+    """No command is blamed. If the first command hides the difference, the check passes, as it always has."""
+    source = f"import time\nclass App(TypedStateMachine):\n    count: int = 0\n    {declaration}\n"
+    found, lines = check(f"{source}    @command\n    def go(self): {body}", "--run")
+    assert (found, len(lines)) == (code, 2)
+    assert lines[0].startswith(f"{kind}: the initial value of App.key differs")

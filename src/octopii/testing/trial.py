@@ -6,6 +6,7 @@ ones have stored, so that they get past the lookups at the beginning of a comman
 
 import contextlib
 import datetime
+import math
 import os
 import random
 import signal
@@ -21,10 +22,11 @@ from uuid import UUID
 
 import msgspec
 
+from octopii.machine_api.wakeups import InvalidWakeup, require_wakeup
 from octopii.state_machine import StateMachine, find_parts
 from octopii.testing.child_process import import_factory, importable_name, python_path
 from octopii.testing.clock import START_TIME
-from octopii.testing.determinism import NotDeterministic, check_determinism
+from octopii.testing.determinism import NotDeterministic, RunComparison
 from octopii.testing.runs import Factory, StateMachineRunner, outcome
 from octopii.testing.strategies import generate_calls, record_strategy, split_call
 from octopii.typed import Method, typed_methods
@@ -152,16 +154,28 @@ class _Trial:
             for name in self._methods:
                 if name not in self._succeeded:
                     self._once(name, "warning", f"{name}(): no generated call succeeded, so little of it was checked")
-            self._begin("comparing runs in several processes")
-            check_determinism(
-                self._factory, self._commands, queries=list(self._queries.values()), hash_seeds=HASH_SEEDS
-            )
+            self._compare_runs()
+        except InvalidWakeup as error:
+            self._report(Finding("problem", str(error)))
+        except Exception as error:  # noqa: BLE001  (such as one of the user's `compact`, `snapshot` or `restore`)
+            self._report_exception(error)
+
+    def _compare_runs(self) -> None:
+        self._begin("comparing runs in several processes")
+        queries = list(self._queries.values())
+        comparison = RunComparison(
+            self._factory, self._commands, queries, snapshot_every=1, compare_snapshots=True, hash_seeds=HASH_SEEDS
+        )
+        try:
+            comparison.check_all(other_processes=True)
         except NotDeterministic as error:
             what = "the state" if error.command is None else self._describe(error.command)
             text = f"{what} is not deterministic; likely cause: {error.cause}: {error.cause.advice}"
-            self._report(Finding("problem", text))
-        except Exception as error:  # noqa: BLE001  (such as one of the user's `compact`, `snapshot` or `restore`)
-            self._report_exception(error)
+            self._report(Finding("problem", comparison.describe_initial_state() or text))
+        else:
+            # The first command may have overwritten the difference. Such a class has always passed the check.
+            if text := comparison.describe_initial_state():
+                self._report(Finding("warning", text))
 
     def _report_exception(self, error: Exception) -> None:
         """Blame the method that a node calls by itself, if the traceback has one, or else the present step."""
@@ -191,6 +205,9 @@ class _Trial:
 
         method, runner = self._methods[name], self._runner
         if not method.is_query:
+            self._begin("next_wakeup()")
+            if (wakeup := runner.state_machine.next_wakeup()) != -math.inf:  # that value has always passed the check
+                require_wakeup(wakeup)
             self._begin("compact()")
             try:
                 runner.advance()
