@@ -10,6 +10,7 @@ HAS_1_2 = not programs.VERSION.startswith(("0.", "1.0.", "1.1."))
 HAS_1_3 = HAS_1_2 and not programs.VERSION.startswith("1.2.")
 HAS_1_4 = HAS_1_3 and not programs.VERSION.startswith("1.3.")
 HAS_1_5 = HAS_1_4 and not programs.VERSION.startswith("1.4.")
+HAS_1_6 = HAS_1_5 and not programs.VERSION.startswith("1.5.")
 
 PROGRAMS = dict(programs.PROGRAMS)
 if HAS_1_2:
@@ -28,3 +29,7 @@ if HAS_1_5:
     from tests.releases import programs_1_5
 
     PROGRAMS |= programs_1_5.PROGRAMS
+if HAS_1_6:
+    from tests.releases import programs_1_6
+
+    PROGRAMS |= programs_1_6.PROGRAMS
