@@ -29,7 +29,7 @@ TESTED_BY = {
         "client.election": "test_the_readme_s_three_processes_serve_its_client",
         "from inventory import": "test_the_readme_s_three_processes_serve_its_client",
     },
-    "docs/sql.md": {
+    "docs/sql-reference.md": {
         "def create_metadata_engine": "test_airflow_hooks_of_the_manual_ignore_the_url_of_the_file",
         "import peewee": "test_libraries_of_the_manual_write_to_the_cluster",
     },

@@ -268,6 +268,33 @@ def test_addresses_in_the_host_survive_a_configuration(url, host, addresses):
     assert engine.dialect.create_connect_args(engine.url)[0] == [addresses]
 
 
+@pytest.mark.parametrize("page", ["README.md", "docs/sql.md", "docs/application-tests.md"])
+def test_the_usual_hook_turns_foreign_keys_on_under_each_url_that_is_taught(run, page):
+    """A note without a user is refused, as it is in a file."""
+
+    def program(engine):
+        @event.listens_for(engine, "connect")
+        def turn_on(connection, _record):
+            if isinstance(connection, sqlite3.Connection):
+                connection.execute("PRAGMA foreign_keys=ON")
+
+        with engine.begin() as connection:
+            connection.exec_driver_sql("INSERT INTO note VALUES (7)")
+
+    urls = re.findall(r'[\w+]*octopii://[^`"]*', (ROOT / page).read_text(encoding="utf-8"))
+    assert urls
+    for url in {re.sub(r"//[^?]*", "//{}", url) for url in urls}:
+        with pytest.raises(exc.IntegrityError):
+            run(program, url)
+
+
+@both_kinds
+def test_a_url_without_hosts_takes_them_from_the_environment(run, cluster, monkeypatch, is_async):
+    """Its other options still count, so the note is deleted with its user."""
+    monkeypatch.setenv("OCTOPII_CLUSTER", cluster.addresses[1])
+    assert run(delete_user, "sqlite+octopii://?transactions=locking&foreign_keys=true", is_async=is_async) == 0
+
+
 def test_the_url_of_the_readme_names_three_nodes_in_a_form_that_urlparse_accepts():
     """Some programs parse the URL themselves before they pass it to SQLAlchemy. No engine connects here."""
     (url,) = re.findall(r"`(\S*octopii://\S+)`", (ROOT / "README.md").read_text(encoding="utf-8"))

@@ -50,7 +50,7 @@ def warn_of_function(name: str) -> None:
     """Warn the caller of `create_function` that statements ignore its function."""
     warnings.warn(  # noqa: TID251  (no release has accepted a function without it)
         f"the function {name!r} of this program is not called: statements use the nodes' function of that name; if "
-        "they have none, or a different one, add yours to sql_functions (see docs/sql.md)",
+        "they have none, or a different one, add yours to sql_functions (see docs/sql-reference.md)",
         RuntimeWarning,
         stacklevel=3,
     )

@@ -1,4 +1,4 @@
-"""Uses a library that takes a connection of `sqlite3`, as docs/sql.md shows: `python -m application_libraries NAME`.
+"""Uses a library that takes a connection of `sqlite3`, as the manual shows: `python -m application_libraries NAME`.
 
 As in application_scenarios.py, a step passes only if it has the same result on a file.
 """
