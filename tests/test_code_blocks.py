@@ -69,8 +69,11 @@ TESTED_BY = {
         ("data /backup/survivor", "--restore /backup/survivor"),
         "test_a_new_cluster_continues_with_the_data_of_the_last_node",
     )
-    | {"/backup/archived": "test_an_archive_that_is_newer_than_the_last_node_is_chosen"}
-    | {"copy-of-node-1": "test_a_disk_snapshot_is_restored", "before.db": "test_lost_rows_are_copied_from_a_file"},
+    | {"/backup/archived": "test_an_archive_that_is_newer_than_the_last_node_is_chosen"},
+    "docs/backups-reference.md": {
+        "copy-of-node-1": "test_a_disk_snapshot_is_restored",
+        "before.db": "test_lost_rows_are_copied_from_a_file",
+    },
     "docs/data.md": {"import csv": "test_an_interrupted_import_can_be_repeated"}
     | dict.fromkeys(("octopii history", "--until", "Shop.correct"), "test_a_wrong_value_is_traced_and_corrected")
     | dict.fromkeys(("Shop.erase", "filler", "octopii compact", "rm -r"), "test_a_customer_is_erased_under_writes"),
@@ -88,6 +91,8 @@ TESTED_BY = {
     },
     "docs/jobs.md": {
         "oldest  workers": "test_the_page_on_jobs",
+    },
+    "docs/jobs-reference.md": {
         "raise Retry": "test_the_task_of_the_manual_decides_about_its_retries",
     },
     "docs/kubernetes.md": dict.fromkeys(("issuerRef", "modules:"), "test_the_commands_of_the_page_work"),
@@ -95,12 +100,14 @@ TESTED_BY = {
         "certs init --dir": "test_three_nodes_are_deployed_with_tls",
         "members = [": "test_three_nodes_are_deployed_with_tls",
         "export OCTOPII_CLUSTER": "test_three_nodes_are_deployed_with_tls",
-        "sed -i": "test_planned_work_goes_by_the_recipes",
         "host 3\nsystemctl start": "test_a_lost_disk_and_a_lost_host_are_replaced",
         "4   10.0.0.3:5001": "test_a_lost_disk_and_a_lost_host_are_replaced",
         "--cacert certs/": "test_another_supervisor_waits_until_a_node_is_ready",
-        "status --cluster": "test_three_nodes_are_deployed_with_tls",
         "member remove 10.": "test_a_lost_disk_and_a_lost_host_are_replaced",
+    },
+    "docs/operations-reference.md": {
+        "sed -i": "test_planned_work_goes_by_the_recipes",
+        "status --cluster": "test_three_nodes_are_deployed_with_tls",
         "issue node-4": "test_planned_work_goes_by_the_recipes",
         "member set 10.0.0.1:5001,10.0.0.2:5001,10.0.0.3:5001\n": "test_a_member_list_grows_and_shrinks",
         ",10.0.0.4:5001": "test_a_member_list_grows_and_shrinks",
@@ -145,18 +152,21 @@ TESTED_BY = {
     )
     | {"before.snap": "test_a_rehearsal_on_a_backup_shows_the_migrated_state"}
     | {"1\ncp previous/": "test_a_cluster_without_its_old_code_recovers"}
-    | dict.fromkeys(
-        ("--state-machine inventory:Inventory\n", "--renamed-from", "--program"),
+    | {"--program": "test_a_class_is_added_named_and_renamed"},
+    "docs/deploy-reference.md": dict.fromkeys(
+        ("--state-machine inventory:Inventory\n", "--renamed-from"),
         "test_a_class_is_added_named_and_renamed",
     ),
     "docs/index.md": {"# flags.py": "test_the_parts_of_web_applications_work"},
     "docs/security.md": {
-        "tls_clients =": "test_the_settings_for_another_authority_are_valid",
-        "both.pem": "test_the_authority_is_rotated",
         "revoke node-3": "test_a_leaked_key_is_replaced_and_expired_certificates_are_renewed",
         "certs renew": "test_a_leaked_key_is_replaced_and_expired_certificates_are_renewed",
     }
     | dict.fromkeys(("certs show", "node-9", "revoke client-web"), "test_planned_work_goes_by_the_recipes"),
+    "docs/security-reference.md": {
+        "tls_clients =": "test_the_settings_for_another_authority_are_valid",
+        "both.pem": "test_the_authority_is_rotated",
+    },
     "docs/simulation.md": {
         "seed 0, profile": "test_the_story_in_the_page_on_simulation_is_such_as_its_program_tells",
     },
@@ -248,5 +258,5 @@ def test_the_readme_has_the_settings_of_the_page_on_django() -> None:
 def test_the_settings_for_another_authority_are_valid() -> None:
     """A node with TLS accepts them."""
     files = "".join(f'tls_{name}_file = "{name}.pem"\n' for name in ("ca", "certificate", "key"))
-    config = Config.from_toml(files + blocks("docs/security.md", "toml")[0])
+    config = Config.from_toml(files + blocks("docs/security-reference.md", "toml")[0])
     assert (list(config.tls_node_names), config.tls_clients["app.shop"]) == (["*.octopii.shop.svc"], "write")

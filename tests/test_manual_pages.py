@@ -6,6 +6,7 @@ import re
 import sqlite3
 import sys
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 from types import ModuleType
 from unittest import mock
 
@@ -67,7 +68,8 @@ def assert_shows(cluster, page, *command):
 
 def test_every_page_has_a_test():
     """A page in the list is run by a test of this file."""
-    assert [page for page in IN_ONE_PROCESS if f"test_the_page_on_{page[5:-3]}" not in globals()] == []
+    source = Path(__file__).read_text(encoding="utf-8")
+    assert set(IN_ONE_PROCESS) <= set(re.findall(r'type_page\(\s*"(.+?)"', source))
 
 
 def test_the_page_on_jobs(cluster, type_page, monkeypatch):
@@ -76,6 +78,7 @@ def test_the_page_on_jobs(cluster, type_page, monkeypatch):
     client = cluster.client
     with BlockingWorker(client, mailer):
         names = type_page("docs/jobs.md", payments=mock.Mock(), resize=mock.Mock())
+        names = type_page("docs/jobs-reference.md", **names)
         wait_until(lambda: not client.jobs.list(queue="mail", state="queued"))
         scheduled = [names[name] for name in ("take_sample", "say_good_morning", "refresh_prices")]
         with BlockingWorker(client, module_of("docs/jobs.md", "reports", "def nightly_report"), *scheduled):

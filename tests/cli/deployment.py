@@ -36,7 +36,10 @@ def blocks(page: str, section: str, language: str) -> list[str]:
 
 def settings_of(kind: str) -> str:
     """Return the settings file of host 1, which has a member list unless the kind is "fixed ids"."""
-    (text,) = blocks("operations", "Nodes with fixed ids" if kind == "fixed ids" else "Deploy three nodes", "toml")
+    if kind == "fixed ids":
+        (text,) = blocks("operations-reference", "Nodes with fixed ids", "toml")
+    else:
+        (text,) = blocks("operations", "Deploy three nodes", "toml")
     return text
 
 

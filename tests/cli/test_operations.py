@@ -60,7 +60,7 @@ def test_three_nodes_are_deployed_with_tls(deployment: Deployment) -> None:
         for text in (deployment.run("status").decode(), *blocks("monitoring", "", "text"))
     )
     assert printed == shown
-    through_one = deployment.follow("operations", "One address for the cluster")
+    through_one = deployment.follow("operations-reference", "One address for the cluster")
     assert [deployment.addresses[host] in through_one for host in (1, 2, 3)] == [True] * 3
     cluster = deployment.environment["OCTOPII_CLUSTER"]
     plain = invoke("query", "--cluster", cluster, "--timeout", 2, "GET colour")
@@ -78,7 +78,7 @@ def test_planned_work_goes_by_the_recipes(deployment: Deployment) -> None:
     for section in ("", "Issue a certificate", "Revoke a certificate"):
         deployment.follow("security", section)
     deployment.run("snapshot", "create", "--every-node")
-    deployment.follow("operations", "Move a host")
+    deployment.follow("operations-reference", "Move a host")
     # Node 3 listens, but it may not have reached a leader yet.
     wait_until(
         lambda: json.loads(deployment.run("member", "list", "--json"))[2]["address"] == deployment.addresses[4],
@@ -118,7 +118,7 @@ def test_the_authority_is_rotated(deployment: Deployment) -> None:
     old, new = (deployment.directory / name for name in ("certs", "new-certs"))
     deployment.run("certs", "issue", "client-lost")
     deployment.run("certs", "revoke", "client-lost")
-    deployment.follow("security", "Rotate the CA")
+    deployment.follow("security-reference", "Rotate the CA")
 
     def trust(authorities: Path) -> None:
         for place in (old, *deployment.directory.glob("host-*")):
@@ -250,7 +250,7 @@ def test_a_member_list_grows_and_shrinks(deployment: Deployment) -> None:
     settings.write_text(re.sub(r"members = .*", f"members = {json.dumps(names)}", settings.read_text()))
     deployment.follow("operations", "Add a node")
     assert [address for _, address in deployment.voters()] == names
-    remove, take_back = blocks("operations", "Remove a node", "sh")
+    remove, take_back = blocks("operations-reference", "Remove a node", "sh")
     deployment.type(remove)
     wait_until(lambda: [address for _, address in deployment.voters()] == names[:3])
     deployment.type(take_back)
@@ -262,7 +262,7 @@ def test_a_node_is_replaced(deployment: Deployment) -> None:
     """The recipe replaces node 3, which is dead, by node 4."""
     deployment.servers[3].close()
     deployment.start(4)
-    deployment.follow("operations", "Replace a fixed id")
+    deployment.follow("operations-reference", "Replace a fixed id")
     members = json.loads(deployment.run("member", "list", "--json"))
     assert [(member["id"], member["role"]) for member in members] == [(1, "voter"), (2, "voter"), (4, "voter")]
     deployment.servers[2].close()  # the new node is half of what is left of the majority
@@ -276,7 +276,7 @@ def test_a_node_is_added_and_another_one_leaves(deployment: Deployment) -> None:
     Then node 4 is lost, and is removed too.
     """
     deployment.start(4)
-    add, leave, remove = blocks("operations", "Add and remove fixed ids", "sh")
+    add, leave, remove = blocks("operations-reference", "Add and remove fixed ids", "sh")
     deployment.type(add + leave)
     members = json.loads(deployment.run("member", "list", "--json"))
     assert [(member["id"], member["role"]) for member in members] == [(1, "voter"), (2, "voter"), (4, "voter")]
@@ -300,7 +300,7 @@ def test_a_wiped_node_is_refused(deployment: Deployment) -> None:
 
 def restore(deployment: Deployment, file: str) -> None:
     """Follow the steps of a restore after the choice of the file."""
-    _, on_every_host, *start = blocks("backups", "Restore a backup", "sh")
+    on_every_host, *start = blocks("backups", "Restore a backup", "sh")
     for host in (3, 2, 1):
         deployment.type(f"# On host {host}\n{on_every_host}")
     deployment.type("".join(start).replace("octopii-monday", file))
@@ -327,7 +327,7 @@ def test_a_disk_snapshot_is_restored(deployment: Deployment) -> None:
     deployment.control(1, "start")
     deployment.run("propose", "SET colour red")
     before = json.loads(deployment.run("kv", "put", "size", "large", "--json"))["revision"]
-    deployment.follow_blocks(blocks("backups", "Restore a backup", "sh")[:1])
+    deployment.follow("backups-reference", "Export a disk snapshot")
     restore(deployment, "monday.snapshot")
     assert deployment.run("query", "GET colour") == b"green"
     assert json.loads(deployment.run("kv", "put", "size", "small", "--json"))["revision"] > before
