@@ -21,6 +21,9 @@ from tests.documents import BLOCKS, DOCUMENTS, ROOT, blocks
 from tests.node.cluster import to_free_ports
 from tests.sampling import representatives
 
+MAX_PATH_WORDS = 20_000
+"""A newcomer can read this much in an afternoon."""
+
 _LINK = re.compile(r"\]\(([^)#]*)(?:#([^)]*))?\)")
 
 _FIRST_SIMULATION = blocks("docs/simulation.md", "python")[0]  # has a test of its own
@@ -140,6 +143,27 @@ def test_a_backup_can_be_read_as_its_page_describes(octopii_cluster, tmp_path):
         rest = rest[4 + length :]
     assert rest == struct.pack("<IQ", 0, len(values))
     assert [1, ["colour"], [[b"green", revision, revision, 0]]] in values
+
+
+def _pages_of_the_path(document: str) -> list[str]:
+    """Return the names of the pages in a document's table of the path to production."""
+    rows = re.findall(r"(?m)^\| (?:Learn|Build|Run|Trust) \|.*", (ROOT / document).read_text(encoding="utf-8"))
+    return [Path(name).stem for name, _ in _LINK.findall("".join(rows))]
+
+
+def test_the_path_to_production_is_short() -> None:
+    """Its pages count as a whole, with their code and tables."""
+    pages = _pages_of_the_path("README.md")
+    words = {page: len((ROOT / f"docs/{page}.md").read_text(encoding="utf-8").split()) for page in pages}
+    assert 0 < sum(words.values()) <= MAX_PATH_WORDS, f"move a topic to a reference page: {words}"
+
+
+def test_the_path_to_production_comes_first_in_the_navigation() -> None:
+    """The README, the overview and the first four groups of the navigation name the same pages in the same order."""
+    groups = "".join(blocks("docs/index.md", "{toctree}")[:4])
+    pages = re.findall(r"(?m)^[\w-]+$", groups)
+    assert _pages_of_the_path("docs/index.md") == pages
+    assert _pages_of_the_path("README.md") == ["index", *pages]
 
 
 def test_every_page_is_in_the_navigation() -> None:

@@ -1,4 +1,4 @@
-"""Nodes of 1.4 come to differ in SQL, and the steps in "From 1.4" of docs/upgrade.md repair the cluster."""
+"""Nodes of 1.4 come to differ in SQL, and the steps in "From 1.4" of docs/versions.md repair the cluster."""
 
 import contextlib
 import os
