@@ -33,6 +33,20 @@ class Shop(TypedStateMachine, transactional=True):
         raise MemoryError
 """
 
+REMEDIES = """
+  (1) If an environment variable, a file or a package is missing or has changed, undo that, and restart the node.
+  (2) To keep the change while the leader serves, restart all nodes, the halted ones first, with a new name in
+      --program for this deploy only (needs rolling_deploys).
+  (3) If the leader is wrong and most voters have halted, replace acknowledged results: stop all nodes,
+      start the halted ones once with --accept-replay, and when they serve, the others once with --on-divergence=resync.
+  (4) If the node halts again, take the serving leader's state: start the node once with --accept-replay
+      --on-divergence=resync.
+  If nothing has changed, look for a command or an SQL function that reads the system clock or random numbers
+  (octopii.testing.check_determinism helps), or for a different build of SQLite.
+  See docs/halted-node.md (when embedded, the settings are program, accept_replay and on_divergence)
+"""
+"""What the sample on the page leaves out. If this changes, compare it with the page's table."""
+
 
 @pytest.fixture
 def shop(tmp_path, certificates):  # noqa: F811
@@ -85,14 +99,15 @@ def words(text):
 
 
 def test_the_status_of_a_halt_is_that_of_the_page(shop):
-    """The page wraps the lines. No further warning repeats the cause."""
+    """The page wraps the lines, and has the numbered remedies as a table. No further warning repeats the cause."""
     ran = status(shop)
-    (sample,) = blocks("halted-node", "", "text")
+    (sample,) = blocks("halted-node", "A node differs from a receipt", "text")
     printed = " ".join(words((ran.stdout + ran.stderr).decode()))
     assert ran.returncode == 1
     assert printed.count("diverged") == 1, ran.stdout.decode()
-    for part in re.split(r"\n(?=octopii: )", sample):  # a busy host may add warnings in between
+    for part in re.split(r"\n(?=octopii: )|\n  \.\.\.\n", sample):  # a busy host may add warnings in between
         assert " ".join(words(part)) in printed, ran.stdout.decode()
+    assert " ".join(words(REMEDIES)) in printed, ran.stdout.decode()
 
 
 @pytest.mark.parametrize(
