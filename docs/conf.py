@@ -70,6 +70,11 @@ def _link_included_pages(_app: Sphinx, _page: str, source: list[str]) -> None:
         source[0] = source[0].replace(f"](../{path}", f"]({page}")
 
 
+def _link_from_included_pages(_app: Sphinx, _path: Path, _page: str, source: list[str]) -> None:
+    """Do the same for links from the changelog to the measurements. The directive `include` then removes "docs/"."""
+    source[0] = source[0].replace("](bench/README.md", f"](docs/{INCLUDED['bench/README.md']}")
+
+
 def _add_help_of_commands(_app: Sphinx, page: str, source: list[str]) -> None:
     """Continue commands.md with the `--help` of every command, of which the repository keeps no copy."""
     if page == "commands":
@@ -169,6 +174,7 @@ def setup(app: Sphinx) -> None:
     """Register the functions above, and the check of the API reference."""
     app.connect("env-check-consistency", _check_api)
     app.connect("source-read", _link_included_pages)
+    app.connect("include-read", _link_from_included_pages)
     app.connect("source-read", _add_help_of_commands)
     app.connect("source-read", _add_docstring_of_task)
     app.connect("autodoc-process-signature", _correct_signature)
