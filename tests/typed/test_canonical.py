@@ -2,11 +2,12 @@
 
 import math
 import random
-from collections import OrderedDict, defaultdict, deque
-from dataclasses import make_dataclass
-from datetime import date
+from collections import Counter, OrderedDict, defaultdict, deque
+from dataclasses import dataclass, field, make_dataclass
+from datetime import UTC, date, datetime, timedelta, timezone
 from decimal import Decimal
 from enum import StrEnum
+from functools import reduce
 from itertools import permutations
 from typing import Any, NamedTuple
 from uuid import UUID
@@ -16,6 +17,7 @@ import pytest
 
 from octopii import CommandError, TypedStateMachine, command, query, task
 from octopii.state_machine import ClockDriver
+from octopii.typed.encoding.canonical import canonical
 from octopii.typed.machine import field_hashes
 from octopii.version import CANONICAL_VALUES_VERSION
 from tests.replica.deploys import deploy, halted, result, running, take_snapshots
@@ -306,3 +308,47 @@ def test_members_restored_before_and_after_the_version_agree():
     assert halted(cluster) == {}
     first, *others = (field_hashes(node.applier.state_machine) for node in cluster.nodes.values())
     assert others == [first, first]
+
+
+class Tree(msgspec.Struct, omit_defaults=True):
+    children: list["Tree"] = []
+
+
+@dataclass(frozen=True)
+class Queue:
+    items: deque[int] | None = None
+
+
+class Unusual(msgspec.Struct, omit_defaults=True):
+    queue: Queue = Queue()
+    opens: datetime = datetime(2020, 1, 1, 1, tzinfo=timezone(timedelta(hours=1)))
+    tags: set[int] = set()
+
+
+@dataclass
+class Votes:
+    counts: Counter[str]
+    total: int = field(init=False)
+
+
+Votes.total = property(lambda votes: votes.counts.total())
+
+
+def deep_tree():
+    return reduce(lambda child, _: Tree([child]), range(260), Tree())
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        deep_tree,
+        lambda: Unusual(queue=Queue(deque([1]))),
+        lambda: Unusual(opens=datetime(2020, 1, 1, tzinfo=UTC)),
+        lambda: Votes(Counter("aab")),
+    ],
+    ids=["deep", "deque", "zone", "counter"],
+)
+def test_canonical_form_keeps_the_encoding_of_a_value_without_copied_defaults(make):
+    """Such values have always been encoded alike, so they must neither fail nor change."""
+    encode = msgspec.msgpack.Encoder(enc_hook=list).encode
+    assert encode(canonical(make())) == encode(make())

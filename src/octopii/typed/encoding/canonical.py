@@ -9,7 +9,8 @@ default has another hash. Snapshots keep that form, so all members have the same
 """
 
 import functools
-from collections import defaultdict, deque
+from collections import Counter, OrderedDict, defaultdict, deque
+from datetime import datetime
 from typing import Any
 
 import msgspec
@@ -28,30 +29,44 @@ def omitted_defaults(cls: Any) -> dict[str, Any]:
     return dict(zip(reversed(cls.__struct_fields__), reversed(cls.__struct_defaults__)))
 
 
-def canonical(value: Any, default: Any = None) -> Any:
-    """Return an equal value in which sets are sorted, and copies of defaults are replaced. `value` does not change.
-
-    The result is `default` itself if both have the same class and encoding. So `Decimal("0.00")` never becomes 0.
-    """
-    if type(value) not in SCALARS:
-        value = _with_canonical_parts(value)
-    may_be_copy = value is not default and type(value) is type(default)
-    return default if may_be_copy and encode_item(value) == encode_item(default) else value
+def canonical(value: Any) -> Any:
+    """Return an equal value in which sets are sorted, and copies of defaults are replaced. `value` does not change."""
+    try:
+        return _convert(value)
+    except RecursionError:  # the encoder can go deeper, and skips a cycle through private attributes
+        return value
 
 
-def _with_canonical_parts(value: Any) -> Any:
+def or_default(value: Any, default: Any) -> Any:
+    """Return `default` in place of a value of the same class and encoding. So `Decimal("0.00")` never becomes 0."""
+    # The encoding of a time lacks its zone, and the state copies a time on all members anyway.
+    if value is default or type(value) is not type(default) or type(value) is datetime:
+        return value
+    try:
+        return default if encode_item(value) == encode_item(default) else value
+    except TypeError:  # it has a mutable part, such as a deque
+        return value
+
+
+def _convert(value: Any) -> Any:
+    if type(value) in SCALARS:
+        return value
     if isinstance(value, list):
-        return [*map(canonical, value)]
+        return [*map(_convert, value)]
     if isinstance(value, deque):
-        return deque(map(canonical, value), value.maxlen)
+        return deque(map(_convert, value), value.maxlen)
     if isinstance(value, set):
-        return SortedSet(map(canonical, value))
+        return SortedSet(map(_convert, value)) if value else set()  # a struct omits only a plain empty set
     if isinstance(value, frozenset):
-        return SortedFrozenSet(map(canonical, value))
+        return SortedFrozenSet(map(_convert, value))
     if isinstance(value, dict):
-        items = {canonical(key): canonical(item) for key, item in dict_items(value)}
-        # The codec knows the declared class of a dict, but it checks the factory of the value.
-        return defaultdict(value.default_factory, items) if isinstance(value, defaultdict) else items
+        items = {_convert(key): _convert(item) for key, item in dict_items(value)}
+        # The codec checks the factory of a value, and the properties of a record may use the methods of its fields.
+        if isinstance(value, defaultdict):
+            return defaultdict(value.default_factory, items)
+        if isinstance(value, OrderedDict):
+            return OrderedDict(items)
+        return Counter(items) if isinstance(value, Counter) else items
 
     cls = value.__class__
     layout = find_layout(cls)
@@ -62,6 +77,6 @@ def _with_canonical_parts(value: Any) -> Any:
     fields = layout.read(value)
     for name, field in fields.items():
         # Undeclared attributes are not encoded, and may form cycles.
-        if not layout.is_undeclared(name) and (new := canonical(field, defaults.get(name))) is not field:
+        if not layout.is_undeclared(name) and (new := or_default(_convert(field), defaults.get(name))) is not field:
             changed[name] = new
     return layout.create(value, fields | changed) if changed else value

@@ -42,7 +42,8 @@ def warn_of_conversions(where: str, value: Any, copy: Any) -> None:
         else:
             warn_once(
                 f"{where}: a {cls.__name__} is stored as its plain value, which does not equal it. Declare the type as "
-                f"{cls.__name__}, without pydantic's use_enum_values, or store and compare only plain values"
+                f"{cls.__name__}, without pydantic's use_enum_values, or store and compare only plain values, "
+                "also as defaults"
             )
 
 
