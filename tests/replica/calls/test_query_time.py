@@ -251,6 +251,15 @@ def test_query_that_cannot_run_twice_in_its_timeout_keeps_its_result():
     assert sent_results(parts) == [[b"old"]]
 
 
+def test_quick_query_waits_for_the_time_although_another_was_slow():
+    """Only the quick one has to run again."""
+    parts, queries, work = begin_work(b"now", b"slow")
+    work.times.extend([0.0, 0.0, 6.0])
+    parts.clock.now += 6.0
+    queries.on_result(QueryResult(work.token, [b"old", b"report"], None))
+    assert sent_results(parts) == [[b"report"]]
+
+
 def test_outdated_result_waits_a_little_for_a_slow_query_of_its_work_item():
     """Other results are sent as soon as the next query turns out to be slow."""
     parts, queries, work = begin_work(b"now", b"slow")
