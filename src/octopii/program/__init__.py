@@ -7,6 +7,8 @@ This is the only way from `replica/` and `node/` to the internals of `typed/`, a
     ProgramName      The name under which the log knows a program, in its parts.
     ProgramRecord    What a data directory remembers of each program that has run in it.
     RunningProgram   What the apply thread asks about the object that it runs.
+    MethodCounts     How often a method has run on this node, and for how long. A `HeadTree` finds them for a call.
+    Part             What the status page shows of a class.
 
 The functions need no program: they tell what an exception of the user's code means, what a call is named, and in which
 packages two nodes differ.
@@ -15,8 +17,10 @@ packages two nodes differ.
 from octopii.program.calls import call_name, peek_name
 from octopii.program.description import Program, describe_program
 from octopii.program.errors import is_failed_check
+from octopii.program.method_counts import HeadTree, MethodCounts
 from octopii.program.names import ProgramName, packages_digest
 from octopii.program.packages import describe_needed_packages, describe_package_differences
+from octopii.program.parts import Part, describe_parts
 from octopii.program.running import BOOKKEEPING_FUNCTIONS, RunningProgram
 from octopii.program.shapes import ProgramRecord
 from octopii.typed.call_marks import CHECKED, ENCODED_REFUSAL, MARK_BYTES, REFUSED, plain_calls, plain_size
@@ -34,6 +38,9 @@ __all__ = [
     "MARK_BYTES",
     "REFUSED",
     "RESTORING",
+    "HeadTree",
+    "MethodCounts",
+    "Part",
     "Program",
     "ProgramName",
     "ProgramRecord",
@@ -44,6 +51,7 @@ __all__ = [
     "describe_classes",
     "describe_needed_packages",
     "describe_package_differences",
+    "describe_parts",
     "describe_program",
     "is_failed_check",
     "is_local_error",
