@@ -136,11 +136,12 @@ def test_a_body_without_an_announced_length_is_limited_too(url: str) -> None:
 
 
 def test_a_state_machine_without_typed_methods_has_no_calls(octopii_cluster: Callable[..., LocalCluster]) -> None:
-    """The document has no methods, and calls get 404."""
+    """The document has only the query as text, and calls get 404."""
     with HttpServer(octopii_cluster(KvStateMachine, nodes=1).nodes[1]) as running:
         document = request(running.url, "/v1/openapi.json").json
         assert set(document["paths"]) > {"/v1/kv/{key}", "/v1/watch/{key}"}
-        assert not [path for path in document["paths"] if path.startswith(("/v1/call/", "/v1/query/"))]
+        calls = [path for path in document["paths"] if path.startswith(("/v1/call/", "/v1/query/"))]
+        assert calls == ["/v1/query/query"]
         assert {"if_revision", "ttl"} < {one["name"] for one in document["paths"]["/v1/kv/{key}"]["put"]["parameters"]}
         assert problem(post(running.url, "/v1/call/set"))["status"] == 404
 

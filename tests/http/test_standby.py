@@ -12,6 +12,7 @@ from octopii.http import HttpServer
 from octopii.testing.cluster import LocalCluster
 from tests.http.requests import problem, wait_until_ready
 from tests.http.typed_calls import post
+from tests.http.view_requests import get
 from tests.integration.rollouts import wait_for
 from tests.typed.edits import edited, load
 
@@ -145,6 +146,13 @@ def test_what_a_standby_cannot_convert_succeeds_at_another_node(urls, path, argu
     assert_retryable(answer := post(standby, f"/v1/{path}", arguments))
     assert reason in answer.json["detail"]
     assert post(active, f"/v1/{path}", arguments).json == result
+
+
+def test_standby_reports_no_sizes_of_fields(urls):
+    """Its state is outdated or empty."""
+    standby, active = (get(url, "state-machine").json["parts"][0]["fields"]["customers"] for url in urls)
+    assert standby is None
+    assert active > 0
 
 
 REFUSED_CALLS = [("query/page", {}), ("call/visit", {"name": "ann"}), ("call/save", {"customer": ANN})]

@@ -36,6 +36,7 @@ from octopii.http.status_page import status_page
 from octopii.http.status_reader import TIMEOUT_SECONDS, StatusReader
 from octopii.http.views import ViewEndpoints
 from octopii.http.watches import WatchEndpoint
+from octopii.node.node import method_counts
 
 Limits: TypeAlias = dict[str, dict[str, int]]
 """What is "used" of each limit, and its "max", as in the status."""
@@ -158,10 +159,12 @@ class NodeEndpoints:
         """Return the metrics. A node that does not run has none, but its process does."""
         try:
             status = self._with_http_limits(await self._reader.read())
+            methods = method_counts(self._node)
         except (ShuttingDown, TimeoutError):
             status = None
+            methods = []
         jobs = None if status is None else await self._jobs.read(status)
-        return Response(self._metrics.write(status, jobs), (("content-type", CONTENT_TYPE_PLAIN_0_0_4),))
+        return Response(self._metrics.write(status, jobs, methods), (("content-type", CONTENT_TYPE_PLAIN_0_0_4),))
 
     def _with_http_limits(self, status: dict[str, Any]) -> dict[str, Any]:
         """Add the limits of this application, of which the node knows nothing, and their warnings."""

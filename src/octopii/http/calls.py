@@ -4,6 +4,7 @@
     POST /v1/query/<query>       the same; ?consistency=lease or stale for faster, weaker reads
 
 The methods of a composite are named <part>:<method>. A command with the header `Idempotency-Key` is applied once.
+A state machine or a part that is neither typed nor a database has one query, which is named `query` and takes `text`.
 
 The types come from the annotations of the methods. A page of another site cannot make a browser send a call:
 `check_origin` refuses it.
@@ -23,14 +24,14 @@ from typing import Any, Final, Literal
 
 import msgspec
 
-from octopii import CommandError, Method, OctopiiError, OctopiiNode, OverloadTimeout, ResultNotKept
+from octopii import CommandError, Method, OctopiiError, OctopiiNode, OverloadTimeout, ResultNotKept, query
 from octopii.http.admission import Admission
 from octopii.http.messages import Request, Response, json_response
 from octopii.http.origins import check_origin
 from octopii.http.problems import Outcome, Problem, problem_from_error
 from octopii.http.results import ResultSource
 from octopii.http.routes import url_options
-from octopii.node.node import is_standby
+from octopii.node.node import is_standby, state_machine_parts
 from octopii.typed.call_marks import ENCODED_REFUSAL, REMEDY
 from octopii.typed.encoding.none_defaults import or_none
 from octopii.typed.evolution.call_fields import require_same_types
@@ -148,6 +149,15 @@ def _check_keys(node: Any, seen: set[int]) -> None:
         _check_keys(msgspec.structs.astuple(node), seen)
 
 
+@query(name="query")
+def text_query(self: Any, text: str) -> str:
+    r"""Pass text to the method query() of the state machine.
+
+    In the result, a byte that is not part of UTF-8 text is written like \xff.
+    """
+    raise NotImplementedError  # this only declares the JSON, and its description in the OpenAPI document
+
+
 class CallEndpoints:
     """Calls a node for HTTP clients. `check_access(request, role)` raises `Problem` for those who may not."""
 
@@ -163,6 +173,10 @@ class CallEndpoints:
                 self.methods[name] = JsonMethod(method)
             except TypeError as error:
                 self.unsupported[name] = str(error)
+        for part in state_machine_parts(node):
+            if part.kind == "custom":
+                method = text_query.options(part=part.prefix[:-1]) if part.prefix else text_query
+                self.methods[part.prefix + method.name] = JsonMethod(method)
 
     async def call(self, request: Request) -> Response:
         """Run a command."""
@@ -216,6 +230,10 @@ class CallEndpoints:
                 require_known_fields(result, found.result_shape)
 
         try:
+            if method.function is text_query.function:
+                text = method.prefix + arguments["text"]
+                result = await self._node.query(text.encode(), consistency=method.consistency, timeout=method.timeout)
+                return result.decode(errors="backslashreplace")
             method = for_json(method, inspect_result, "standby" if was_standby else "active")
             return await self._node.call(method, **arguments)
         except OctopiiError as error:

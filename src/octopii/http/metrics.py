@@ -1,11 +1,12 @@
 """The metrics of a node in the text format of Prometheus.
 
-All of them are computed from the status of the node and of its jobs when somebody asks. `METRICS` is the table of those
-with one value; docs/status.md lists all. Names and units follow the conventions of Prometheus: base units, and `_total`
-for counters.
+All of them are computed from the node's status, jobs and methods when somebody asks. `METRICS` is the table
+of those with one value; docs/status.md lists all. Names and units follow the conventions of Prometheus: base units, and
+`_total` for counters.
 """
 
-from collections.abc import Callable, Iterator, Mapping
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Literal
 
 import msgspec
@@ -15,10 +16,14 @@ from prometheus_client.registry import Collector
 
 from octopii import QueueInfo, ScheduleInfo
 from octopii.http.job_reader import JobReport
+from octopii.program import MethodCounts
 
 Status = Mapping[str, Any]
 
 PREFIX = "octopii_"
+
+MAX_METHODS = 200
+"""Commands that have their own series, and as many queries. A composite of many parts must not flood Prometheus."""
 
 
 class SingleValue(msgspec.Struct, frozen=True):
@@ -101,7 +106,7 @@ _HISTOGRAMS = {
 }
 
 
-def metric_families(status: Status, jobs: JobReport | None) -> Iterator[Metric]:
+def metric_families(status: Status, jobs: JobReport | None, methods: Sequence[MethodCounts] = ()) -> Iterator[Metric]:
     """Return all metrics of a node, given its status and, if they are known, its queues and schedules."""
     statistics = status["statistics"]
     build = GaugeMetricFamily(f"{PREFIX}build_info", "Version of Octopii", labels=["version"])
@@ -129,6 +134,7 @@ def metric_families(status: Status, jobs: JobReport | None) -> Iterator[Metric]:
     )
     for name, (text, stage) in _HISTOGRAMS.items():
         yield _histogram(PREFIX + name, text, statistics["seconds"][stage], statistics["seconds_bounds"])
+    yield from _method_metrics(methods)
     yield from _peer_metrics(status)
     yield _sick_members(status)
     if archive := status.get("archive"):
@@ -158,6 +164,27 @@ def _histogram(name: str, text: str, found: Mapping[str, Any], bounds: list[floa
         buckets.append((bound, total))
     family.add_metric([], buckets, sum_value=found["sum"])
     return family
+
+
+_METHOD_METRICS = {
+    "calls": "Calls of the method that this node has run",
+    "failures": "Calls of the method that have raised an exception",
+    "seconds": "Time for which the method has run on this node",
+}
+
+
+def _method_metrics(methods: Sequence[MethodCounts]) -> Iterator[Metric]:
+    """Return the numbers of each method. Their order is fixed, so a method never moves to another series."""
+    for field, text in _METHOD_METRICS.items():
+        family = CounterMetricFamily(f"{PREFIX}method_{field}_total", text, labels=["kind", "method"])
+        for kind in ("command", "query"):
+            values = Counter[str]()
+            for method in methods:
+                if method.kind == kind:
+                    values[method.name if len(values) < MAX_METHODS else "(others)"] += getattr(method, field)
+            for name, value in values.items():
+                family.add_metric([kind, name], value)
+        yield family
 
 
 _PEER_METRICS = {
@@ -238,13 +265,12 @@ def _job_metrics(jobs: JobReport) -> Iterator[Metric]:
 class _StatusCollector(Collector):
     """Returns the metrics of one status."""
 
-    def __init__(self, status: Status, jobs: JobReport | None) -> None:
-        self._status = status
-        self._jobs = jobs
+    def __init__(self, families: Iterator[Metric]) -> None:
+        self._families = list(families)
 
     def collect(self) -> Iterator[Metric]:
         """Return the metrics."""
-        return metric_families(self._status, self._jobs)
+        return iter(self._families)
 
 
 class MetricsWriter:
@@ -255,11 +281,11 @@ class MetricsWriter:
         ProcessCollector(registry=self._process)
         GCCollector(registry=self._process)
 
-    def write(self, status: Status | None, jobs: JobReport | None) -> bytes:
+    def write(self, status: Status | None, jobs: JobReport | None, methods: Sequence[MethodCounts] = ()) -> bytes:
         """Return the text. Without a status, because the node does not run, it has only the metrics of the process."""
         text = generate_latest(self._process)
         if status is None:
             return text
         registry = CollectorRegistry()
-        registry.register(_StatusCollector(status, jobs))
+        registry.register(_StatusCollector(metric_families(status, jobs, methods)))
         return generate_latest(registry) + text

@@ -7,6 +7,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from octopii import JobInfo
 from octopii.http.calls import CallOptions, Role
 from octopii.jobs.messages import MAX_LISTED_JOBS, MAX_NAME_CHARACTERS, JobState
+from octopii.program import MethodCounts, Part
 
 PAGE_ITEMS = 50
 """Jobs or keys in a page, unless the request has a `limit`."""
@@ -165,6 +166,15 @@ class LockList(Struct, frozen=True):
     locks: list[Lock]
     next: str
     count: int
+
+
+class StateMachineReport(Struct, frozen=True):
+    """The state machine on one node. For a rate, divide the growth of a count by that of `monotonic_seconds`."""
+
+    node: int
+    monotonic_seconds: float
+    parts: list[Part]
+    methods: list[MethodCounts]
 
 
 class KeyPreview(Struct, frozen=True):
