@@ -19,3 +19,16 @@ def browser() -> Iterator[Any]:
         started = playwright.chromium.launch(executable_path=require("chromium"), args=["--no-sandbox"])
         yield started
         started.close()
+
+
+@pytest.fixture
+def page(browser):
+    """A page that must not run into an error of its script or of its policy, and must open no alert."""
+    opened, complaints = browser.new_page(), []
+    opened.on("pageerror", lambda error: complaints.append(str(error)))
+    opened.on("dialog", lambda dialog: complaints.append(dialog.message))
+    opened.on("console", lambda line: "Failed to load resource" in line.text or complaints.append(line.text))
+    opened.clock.install()
+    yield opened
+    opened.close()
+    assert complaints == []

@@ -13,7 +13,9 @@ from octopii import BlockingClient, BlockingWorker, JobFailed, task
 from octopii.http import HttpServer
 from octopii.jobs import queries
 from tests.http.asgi_servers import mounted, serving
-from tests.integration.chromium import PHONE, browser, sync_api  # noqa: F401  (a fixture)
+from tests.integration.chromium import PHONE, browser, page, sync_api  # noqa: F401  (fixtures)
+
+# ruff: noqa: F811  (the tests take an imported fixture)
 
 pytestmark = pytest.mark.integration
 
@@ -40,19 +42,6 @@ other = task(name="shop.resize", queue="images")(fail)
 def node(octopii_cluster):
     """A single node."""
     return octopii_cluster(None, nodes=1).nodes[1]
-
-
-@pytest.fixture
-def page(browser):  # noqa: F811
-    """A page that must not run into an error of its script or of its policy, and must open no alert."""
-    opened, complaints = browser.new_page(), []
-    opened.on("pageerror", lambda error: complaints.append(str(error)))
-    opened.on("dialog", lambda dialog: complaints.append(dialog.message))
-    opened.on("console", lambda line: "Failed to load resource" in line.text or complaints.append(line.text))
-    opened.clock.install()
-    yield opened
-    opened.close()
-    assert complaints == []
 
 
 def address(node):

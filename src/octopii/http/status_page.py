@@ -15,7 +15,7 @@ from octopii.http.messages import Request, Response
 STYLES: Final = ("overview.css", "views.css")
 SCRIPTS: Final = (
     "text.js", "elements.js", "requests.js", "charts.js", "overview.js", "actions.js", "view_parts.js", "job_views.js",
-    "store_views.js", "navigation.js",
+    "store_views.js", "query_form.js", "state_machine_view.js", "navigation.js",
 )  # fmt: skip
 """The scripts share one scope. The last one starts the page."""
 

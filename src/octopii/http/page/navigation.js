@@ -6,7 +6,7 @@
 //   body(parameters, found)    the elements for the data
 //   command(parameters)        the command to use instead, for those who may not read
 
-const VIEWS = new Map(Object.entries({jobs: jobsView, job: jobView, workers: workersView, locks: locksView, keys: keysView, key: keyView}));
+const VIEWS = new Map(Object.entries({state: stateMachineView, jobs: jobsView, job: jobView, workers: workersView, locks: locksView, keys: keysView, key: keyView}));
 const REFRESH_MILLISECONDS = 2000; // for each request that the view takes, so that a long search adds no more load
 let shown = {}, latestLoad, refreshTimer;
 

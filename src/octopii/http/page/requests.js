@@ -11,8 +11,9 @@ class RequestError extends Error {
 }
 
 // Returns the JSON of the response, or throws a `RequestError` whose message is a sentence. With a `body`, it is a POST.
-async function request(path, {body, seconds = REQUEST_SECONDS} = {}) {
-  const post = body && {method: "POST", headers: {"Content-Type": "application/json"}, body: JSON.stringify(body)};
+// With `isRaw`, the body and the result are JSON as text, in which large integers keep their digits.
+async function request(path, {body, isRaw = false, seconds = REQUEST_SECONDS} = {}) {
+  const post = body && {method: "POST", headers: {"Content-Type": "application/json"}, body: isRaw ? body : JSON.stringify(body)};
   let response, text, found;
   try {
     response = await fetch(path, {cache: "no-store", signal: AbortSignal.timeout(1000 * seconds), ...post});
@@ -20,6 +21,7 @@ async function request(path, {body, seconds = REQUEST_SECONDS} = {}) {
   } catch {
     throw new RequestError("The node's HTTP server cannot be reached.");
   }
+  if (response.ok && isRaw) return text;
   try {
     found = JSON.parse(text);
   } catch {
