@@ -92,6 +92,8 @@ class MethodStatistics:
                 heads[prefix.encode()] = counts
                 if is_database(part):
                     heads |= dict.fromkeys(_SQL_STARTS, counts)
+                else:
+                    self.by_function.clear()  # this part may run the same functions inside
 
         self.all.append(default)
         return HeadTree(heads, default)

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from octopii import ApplyFailed, TypedStateMachine, command, query
-from octopii.machines import KvStateMachine
+from octopii.machines import CompositeStateMachine, KvStateMachine
 from octopii.program import HeadTree
 from octopii.raft import Entry, EntryKind
 from octopii.replica.apply.applier import Applier
@@ -23,7 +23,7 @@ LONG_NAME = "größe:" * 20
 class Timed:
     """An applier whose timer advances only by what its methods are told to take."""
 
-    def __init__(self):
+    def __init__(self, create=lambda cls: cls()):
         self.now = 0
 
         def take(seconds):
@@ -51,7 +51,7 @@ class Timed:
                 raise ValueError
 
         self.cls = Work
-        self.applier = Applier(Work(), timer=lambda: self.now)
+        self.applier = Applier(create(Work), timer=lambda: self.now)
         self.session = self.run(entries.OpenSession(nonce=bytes(16), ttl_ns=10**12, max_sessions=1)).opened[0].session
 
     def run(self, item):
@@ -84,6 +84,27 @@ def test_typed_command_is_counted_without_a_search(monkeypatch):
     monkeypatch.delattr(HeadTree, "find")
     timed.apply(timed.cls.cheap.encode(), timed.cls.costly.encode())
     assert timed.counts() == {"cheap": (1, 0, 1), LONG_NAME: (1, 0, 500)}
+
+
+def test_class_inside_a_custom_part_counts_for_that_part():
+    """Another part has the same class, and thus the same function."""
+
+    class Wrapper(KvStateMachine):
+        def __init__(self, inner):
+            super().__init__()
+            self.wrapped = inner
+
+        def use_clock(self, clock):
+            super().use_clock(clock)
+            self.wrapped.use_clock(clock)
+
+        def apply(self, command):
+            return self.wrapped.apply(command)
+
+    timed = Timed(lambda cls: CompositeStateMachine({"plain": cls, "wrapped": lambda: Wrapper(cls())}))
+    timed.run(entries.ActivateClusterVersion(CLUSTER_VERSION))
+    timed.apply(b"wrapped:" + timed.cls.cheap.encode())
+    assert timed.counts() == {"wrapped:apply": (1, 0, 1)}
 
 
 def test_guarded_call_counts_for_its_method():
