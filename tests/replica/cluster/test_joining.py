@@ -355,3 +355,12 @@ def test_a_member_that_starts_under_another_name_warns(caplog):
     assert f"restart it with {C} in --members" in warning
     assert restart_as(D) == []
     restart_as(C)
+
+
+def test_new_member_does_not_report_its_removal():
+    """Until its next tick, it still remembers what it has waited for."""
+    cluster = listed_cluster(start=False)
+    cluster.start()
+    node = cluster.by_name[A]
+    cluster.world.run_until(lambda: node.up and not node.replica.identity.is_empty, what="it has a cluster")
+    assert node.replica.cluster.bootstrap.waiting_for == ""

@@ -314,7 +314,7 @@ class ClusterBootstrap:
         """What is missing for this node to belong to a cluster; empty if it does, or has not waited for long."""
         config, check = self._node.config, self._check
         if not self._node.directory.identity.is_empty:
-            reason = self._node.leadership.waits_for
+            reason = self._node.leadership.waits_for if self._node.availability.was_removed else ""
             return f"node {config.node_id} was removed, and keeps its data: {reason}" if reason else ""
         if self._no_cluster and not self._knows_cluster:
             return self._no_cluster
