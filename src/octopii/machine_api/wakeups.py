@@ -13,4 +13,4 @@ def require_wakeup(wakeup: float | None) -> None:
     with contextlib.suppress(TypeError):  # a date, for example, cannot be compared with a number
         if wakeup is None or -math.inf < wakeup:
             return
-    raise InvalidWakeup(f"next_wakeup() has to return seconds or None, not {wakeup!r}")
+    raise InvalidWakeup(f"next_wakeup() has to return seconds or None, not {wakeup!r}: use a time of clock.monotonic()")
