@@ -42,7 +42,8 @@ REMEDIES = """
   (4) If the node halts again, take the serving leader's state: start the node once with --accept-replay
       --on-divergence=resync.
   If nothing has changed, look for a command or an SQL function that reads the system clock or random numbers
-  (octopii.testing.check_determinism helps), or for a different build of SQLite.
+  (octopii.testing.check_determinism helps), for an __init__ or a default that does so,
+  or for a different build of SQLite.
   See docs/halted-node.md (when embedded, the settings are program, accept_replay and on_divergence)
 """
 """What the sample on the page leaves out. If this changes, compare it with the page's table."""
