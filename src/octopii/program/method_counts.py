@@ -70,7 +70,8 @@ class MethodStatistics:
         self.compact: Final = MethodCounts("compact", "command")
         self.all: Final = [self.compact]
         self.by_function: Final[dict[object, MethodCounts | None]] = {}
-        """Finds a typed command that has run, more cheaply than its head does. None if several parts have it."""
+        """Finds a typed command that has run, more cheaply than its head does. None if several parts have it.
+        Empty if a composite has a custom part."""
         self.commands: Final = self._add_methods(state_machine, MethodCounts("apply", "command"))
         self.queries: Final = self._add_methods(state_machine, MethodCounts("query", "query"))
         self.replay_end = 0

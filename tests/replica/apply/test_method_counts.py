@@ -132,7 +132,7 @@ def test_command_that_halts_the_node_is_named():
     """The message of the halt has only the entry."""
     timed = Timed()
     result = timed.apply(timed.cls.load.encode())
-    assert [error.text for error in result.errors] == ["the command that has failed in entry 2 is load()"]
+    assert [error.text for error in result.errors] == ["the command load() failed in entry 2"]
 
 
 @pytest.fixture
