@@ -352,3 +352,16 @@ def test_canonical_form_keeps_the_encoding_of_a_value_without_copied_defaults(ma
     """Such values have always been encoded alike, so they must neither fail nor change."""
     encode = msgspec.msgpack.Encoder(enc_hook=list).encode
     assert encode(canonical(make())) == encode(make())
+
+
+def called_below(frames, function):
+    return called_below(frames - 1, function) if frames else function()
+
+
+@pytest.mark.parametrize("levels", range(250, 500, 50))
+def test_canonical_form_does_not_depend_on_the_stack(levels):
+    """A member that replays its log has another stack than one that serves, and must arrive at the same bytes."""
+    price = msgspec.defstruct("Price", [("currency", str, "EUR")], omit_defaults=True)
+    value = reduce(lambda inner, _: {"next": inner}, range(levels), price(b"EUR".decode()))
+    deep = called_below(200, lambda: canonical(value))
+    assert msgspec.msgpack.encode(deep) == msgspec.msgpack.encode(canonical(value))

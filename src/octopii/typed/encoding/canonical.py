@@ -11,6 +11,7 @@ default has another hash. Snapshots keep that form, so all members have the same
 import functools
 from collections import Counter, OrderedDict, defaultdict, deque
 from datetime import datetime
+from itertools import repeat
 from typing import Any
 
 import msgspec
@@ -18,6 +19,9 @@ import msgspec
 from octopii.typed.encoding.layouts import MAX_CACHED_LAYOUTS, find_layout
 from octopii.typed.encoding.sorted_sets import SCALARS, SortedFrozenSet, SortedSet, encode_item
 from octopii.typed.encoding.stored_types import dict_items
+
+MAX_CANONICAL_DEPTH = 300
+"""A value with more levels keeps its form. Python's own limit must not decide that, as it depends on the stack."""
 
 
 @functools.lru_cache(MAX_CACHED_LAYOUTS)
@@ -32,7 +36,7 @@ def omitted_defaults(cls: Any) -> dict[str, Any]:
 def canonical(value: Any) -> Any:
     """Return an equal value in which sets are sorted, and copies of defaults are replaced. `value` does not change."""
     try:
-        return _convert(value)
+        return _convert(value, 0)
     except RecursionError:  # the encoder can go deeper, and skips a cycle through private attributes
         return value
 
@@ -48,19 +52,23 @@ def or_default(value: Any, default: Any) -> Any:
         return value
 
 
-def _convert(value: Any) -> Any:
+def _convert(value: Any, depth: int) -> Any:
     if type(value) in SCALARS:
         return value
+    depth += 1
+    if depth > MAX_CANONICAL_DEPTH:
+        raise RecursionError
     if isinstance(value, list):
-        return [*map(_convert, value)]
+        return [*map(_convert, value, repeat(depth))]
     if isinstance(value, deque):
-        return deque(map(_convert, value), value.maxlen)
+        return deque(map(_convert, value, repeat(depth)), value.maxlen)
     if isinstance(value, set):
-        return SortedSet(map(_convert, value)) if value else set()  # a struct omits only a plain empty set
+        # A struct omits only a plain empty set.
+        return SortedSet(map(_convert, value, repeat(depth))) if value else set()
     if isinstance(value, frozenset):
-        return SortedFrozenSet(map(_convert, value))
+        return SortedFrozenSet(map(_convert, value, repeat(depth)))
     if isinstance(value, dict):
-        items = {_convert(key): _convert(item) for key, item in dict_items(value)}
+        items = {_convert(key, depth): _convert(item, depth) for key, item in dict_items(value)}
         # The codec checks the factory of a value, and the properties of a record may use the methods of its fields.
         if isinstance(value, defaultdict):
             return defaultdict(value.default_factory, items)
@@ -76,7 +84,9 @@ def _convert(value: Any) -> Any:
     changed = {}
     fields = layout.read(value)
     for name, field in fields.items():
-        # Undeclared attributes are not encoded, and may form cycles.
-        if not layout.is_undeclared(name) and (new := or_default(_convert(field), defaults.get(name))) is not field:
+        if layout.is_undeclared(name):  # such attributes are not encoded, and may form cycles
+            continue
+        new = or_default(_convert(field, depth), defaults.get(name))
+        if new is not field:
             changed[name] = new
     return layout.create(value, fields | changed) if changed else value
