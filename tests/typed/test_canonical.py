@@ -358,10 +358,11 @@ def called_below(frames, function):
     return called_below(frames - 1, function) if frames else function()
 
 
-@pytest.mark.parametrize("levels", range(250, 500, 50))
-def test_canonical_form_does_not_depend_on_the_stack(levels):
-    """A member that replays its log has another stack than one that serves, and must arrive at the same bytes."""
+@pytest.mark.parametrize("frames", [0, 200])
+@pytest.mark.parametrize(("levels", "is_converted"), [(300, True), (301, False), (450, False)])
+def test_canonical_form_has_a_depth_limit_that_does_not_depend_on_the_stack(frames, levels, is_converted):
+    """Members with different stacks or releases must arrive at the same bytes, so the limit can never change."""
     price = msgspec.defstruct("Price", [("currency", str, "EUR")], omit_defaults=True)
-    value = reduce(lambda inner, _: {"next": inner}, range(levels), price(b"EUR".decode()))
-    deep = called_below(200, lambda: canonical(value))
-    assert msgspec.msgpack.encode(deep) == msgspec.msgpack.encode(canonical(value))
+    value = reduce(lambda inner, _: {"next": inner}, range(levels - 1), price(b"EUR".decode()))
+    encoded = msgspec.msgpack.encode(called_below(frames, lambda: canonical(value)))
+    assert (b"EUR" not in encoded) is is_converted
