@@ -55,8 +55,13 @@ SELECTION = (
 PUBLIC_SELECTION = ("tests/cli/test_*.py", "tests/typed/test_*.py", "tests/walrus/test_*.py")
 """Of these files, only the tests that `public_tests.py` chooses run, unless `SELECTION` has the file too."""
 
-LEFT_OUT = ("--deselect=tests/client/api/test_many_waiters.py", "--deselect=tests/client/api/test_paused_holders.py")
-"""These tests count internal calls, or pause whole processes."""
+LEFT_OUT = (
+    # These tests count internal calls, or pause whole processes.
+    "--deselect=tests/client/api/test_many_waiters.py",
+    "--deselect=tests/client/api/test_paused_holders.py",
+    # It would compare the version of that release's chart with the version of the present package.
+    "--deselect=tests/cli/test_deploy.py::test_the_chart_fits_the_image",
+)
 
 OPTIONS = ("-n", "3", "--dist=worksteal", "-m", "not heavy", "--randomly-seed=1", "--timeout=900", *LEFT_OUT)
 """The arguments of the command come later, and so override these options."""
