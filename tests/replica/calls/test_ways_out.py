@@ -94,6 +94,28 @@ def test_result_is_discarded_if_the_receipt_differs(way):
     assert shop.has_failed
 
 
+@pytest.mark.slow_variants
+@each(*COMMANDS, *READS)
+def test_result_is_held_until_the_receipt_of_an_accepted_replay(way):
+    """The earlier receipts are given up, which does not confirm them."""
+    shop = asked(way, withholds="receipt")
+    shop.accept_replay()
+    assert not shop.shown
+    shop.decide()
+    assert shop.shown == {RIGHT}
+
+
+@pytest.mark.integration
+@each(*COMMANDS, *READS)
+def test_result_is_discarded_if_the_receipt_of_an_accepted_replay_differs(way):
+    """The state of the leader counts, whatever the other members have replayed."""
+    shop = asked(way, WRONG, withholds="receipt")
+    shop.accept_replay()
+    shop.decide()
+    assert not shop.shown
+    assert shop.has_failed
+
+
 def test_command_is_discarded_if_the_verdict_differs():
     """The cluster has no receipts."""
     shop = Shop(WRONG, withholds="verdict", result_checks="majority")

@@ -16,7 +16,7 @@ from octopii.store.messages import FIRST_CLIENT_LEASE, GetKey, encode
 from octopii.version import CLUSTER_VERSION
 from octopii.wire import requests
 from octopii.wire.access import ClientRole
-from octopii.wire.entries import CommandBatch, CompareDigests, WaitingClaim
+from octopii.wire.entries import AcceptReplay, CommandBatch, CompareDigests, WaitingClaim
 from octopii.wire.handshake import hash_names
 from octopii.wire.requests import Consistency
 from octopii.wire.subscriptions import Event, Observe
@@ -127,6 +127,12 @@ class Shop(Observer):
         self.run(0.3)
         self.after_decision()
         self.run(0.6)
+
+    def accept_replay(self):
+        """Let the leader log that an operator has given up the receipts so far."""
+        self.leader.enter(lambda: self.leader.replica.calls.proposals.propose_system(AcceptReplay()))
+        self.run()
+        assert self.node.replica.node.agreement.receipts.accepted_at
 
     def install_snapshot(self):
         """The node misses an entry, and gets the leader's state instead."""

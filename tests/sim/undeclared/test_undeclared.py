@@ -21,6 +21,12 @@ def test_halted_leader_hands_over_to_a_member_that_serves_again():
 
 
 @pytest.mark.slow
+def test_follower_shows_only_the_leaders_state_after_an_accepted_replay():
+    """With this seed, two voters accept different replays, and a query waits at the one that is not elected."""
+    UndeclaredChanges(142679753, "receipts").run()
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", sample(range(100, 130), 101, integration=(102, 103)))
 def test_verdicts_replace_no_result(seed):
     """After the operator's remedy, all nodes serve again."""
