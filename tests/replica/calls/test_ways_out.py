@@ -106,7 +106,7 @@ def test_result_is_held_until_the_receipt_of_an_accepted_replay(way):
 
 
 @pytest.mark.integration
-@each(*COMMANDS, *READS)
+@each(*COMMANDS, *READS, ways.late_background_query)
 def test_result_is_discarded_if_the_receipt_of_an_accepted_replay_differs(way):
     """The state of the leader counts, whatever the other members have replayed."""
     shop = asked(way, WRONG, withholds="receipt")

@@ -6,11 +6,12 @@ from octopii.errors import ConfigError
 from octopii.replica.apply.work import FailureCause, LocalFailure, SnapshotFailed
 from octopii.replica.integrity import receipts
 from octopii.walrus import Milliseconds
+from octopii.wire.entries import AcceptReplay
 from octopii.wire.requests import ForceSnapshotToPeer
 from tests.replica.archiving.archives import attach, catch_up, restore
 from tests.replica.deploy import rollouts
-from tests.replica.deploys import add_learner, halted, result, take_snapshots, warnings
-from tests.replica.integrity.prices import VISIT, buy, client_at, everywhere, priced, served, start, started
+from tests.replica.deploys import add_learner, halted, result, running, take_snapshots, warnings
+from tests.replica.integrity.prices import BUY, VISIT, buy, client_at, everywhere, priced, served, start, started
 
 RESYNC = {"on_divergence": "resync", "result_checks": "receipts"}
 
@@ -165,6 +166,32 @@ def test_former_leader_halts_in_an_idle_cluster_that_has_chosen_the_majority():
     cluster.world.run(6.0)
     start(cluster, 1, 100)
     assert served(cluster) == {2: [90, 90], 3: [90, 90]}
+
+
+@pytest.mark.parametrize(
+    ("version", "price", "differences"),
+    [(7, 90, "the field 'sold', the results of buy()"), (7, 100, None), (6, 90, None)],
+    ids=["different", "same", "version 6"],
+)
+def test_accepted_replay_compares_the_fields_that_two_classes_share(version, price, differences, monkeypatch):
+    """Its entry writes no field, and the receipt of the purchase is given up. Cluster version 6 misses that."""
+
+    class Shop(priced(price), transactional=True):
+        note: int = 0
+
+    cluster = running(priced(100), Shop, priced(100), cluster_version=version, digest_interval=60.0)
+    result(cluster, VISIT)
+    cluster.world.run(1.0)
+    leader = cluster.nodes[1]
+    with monkeypatch.context() as patch:
+        patch.setattr(receipts.Receipts, "_give", lambda *_, **__: None)
+        cluster.clients[0].propose(BUY)
+        cluster.world.run_until(lambda: leader.applier.state_machine.sold)
+        leader.enter(lambda: leader.replica.calls.proposals.propose_system(AcceptReplay()))
+        cluster.world.run_until(lambda: leader.replica.node.agreement.receipts.accepted_at)
+    cluster.world.run(1.0)
+    found = cluster.nodes[2].replica.node.agreement.contradiction
+    assert (found.differences if found else None) == differences
 
 
 def test_accepted_replay_also_voids_the_verdicts_before_it():

@@ -125,7 +125,11 @@ class ReceiptBook:
 
     def _find_differing(self, own: Receipt, right: Receipt) -> list[str]:
         self._read_digests()  # a replica that has just restored a snapshot has taken no receipt yet
-        return [key for key, each in self._ids.items() if own.recent.get(each) != right.recent.get(each)]
+        ids = self._ids
+        if own.columns != right.columns and self.state.open[0].index == self.state.accepted_at:
+            # The receipt for `AcceptReplay` also lists fields that nothing has written, and that the leader may lack.
+            ids = {key: each for key, each in ids.items() if each in right.recent}
+        return [key for key, each in ids.items() if own.recent.get(each) != right.recent.get(each)]
 
     def set_checks(self, checks: ResultChecks) -> None:
         """Apply a change of the cluster's `result_checks`. The open receipts still wait for the leader's."""
@@ -134,6 +138,10 @@ class ReceiptBook:
     def accept_replay(self, index: int) -> None:
         """Apply `AcceptReplay`. The receipt for this entry takes the place of all earlier ones."""
         self.restore(ReceiptState(self.state.checks, accepted_at=index))
+
+    def list_all_digests(self, index: int) -> None:
+        """Put every digest into the receipt for this entry. Members with different fields compare only listed ones."""
+        self._written_at = dict.fromkeys(self._writes.keys.values(), index)
 
     def restore(self, saved: ReceiptState) -> None:
         """Continue from a snapshot. No member takes one while it contradicts a receipt."""
