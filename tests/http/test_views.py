@@ -240,7 +240,8 @@ def test_the_manual_has_the_routes_and_limits_of_the_code():
     assert f"no more than {queries.MAX_SCANNED_JOBS:,} jobs" in text
 
 
-@pytest.mark.parametrize("depth", [300, 480, 900])
+# Python 3.11 cannot convert 700 levels. More would not be portable: a caller with 3.12.1 encodes at most 749.
+@pytest.mark.parametrize("depth", [300, 480, 700])
 def test_job_with_deeply_nested_arguments_is_shown(node, url, depth):
     """If Python cannot convert the arguments, the view says so, and a program still gets them."""
     nested = json.loads("[" * depth + "]" * depth)
