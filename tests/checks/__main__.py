@@ -108,6 +108,8 @@ def main() -> None:
     parser.add_argument("action", choices=actions)
     parser.add_argument("words", nargs="*", help="the commands of the gate, or names and patterns of shards")
     options = parser.parse_args()
+    # Python ignores this signal, and would print a traceback when a reader such as `head` stops early.
+    signal.signal(signal.SIGPIPE, signal.SIG_DFL)
     try:
         sys.exit(not actions[options.action](options.words))
     except KeyboardInterrupt:

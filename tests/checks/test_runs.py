@@ -1,6 +1,10 @@
 """The gate and the release check, with a small Makefile in place of the project's."""
 
+import os
 import re
+import signal
+import subprocess
+import sys
 from unittest.mock import Mock
 
 import pytest
@@ -93,6 +97,17 @@ def test_list_has_the_expected_durations(capsys):
     *rows, total = capsys.readouterr().out.splitlines()
     assert [row.split()[:3] for row in rows[-2:]] == [["three", "release", "3"], ["night", "nightly", "40"]]
     assert re.findall(r"\d+", total) == ["6", "5"]
+
+
+def test_list_prints_no_traceback_when_its_reader_has_gone(pytestconfig):
+    """A reader such as `head` can close the pipe before the last line."""
+    reader, writer = os.pipe()
+    os.close(reader)
+    command = [sys.executable, "-S", "-m", "tests.checks", "list"]
+    with open(writer, "wb") as output:
+        ran = subprocess.run(command, cwd=pytestconfig.rootpath, stdout=output, stderr=subprocess.PIPE, check=False)
+    assert ran.stderr == b""
+    assert ran.returncode == -signal.SIGPIPE
 
 
 def test_shards_are_chosen_by_name_or_pattern(runs):
