@@ -11,6 +11,7 @@ from octopii import CallTimeout, NoLeader, Overloaded, sql
 from octopii.replica.calls import proposer
 from octopii.sql.client import channel
 from octopii.sql.client.turn import Turn
+from octopii.sql.engine import database
 from octopii.sql.messages import Busy, encode
 from tests.node.cluster import TIMEOUT
 from tests.node.internals import node_driver
@@ -140,8 +141,9 @@ def test_signal_handler_may_roll_back_a_statement_that_has_waited(cluster, conne
 
 
 @pytest.mark.heavy
-def test_interrupted_statement_does_not_run_again(cluster, connect, holder, pool, subscribes):
+def test_interrupted_statement_does_not_run_again(cluster, connect, holder, pool, subscribes, monkeypatch):
     """It would hold the turn for twice its timeout."""
+    monkeypatch.setattr(database, "MAX_STEPS", 10**15)  # a fast host reaches the usual limit before the timeout
     ended = pool.submit(connect(timeout=4).execute, f"UPDATE t SET n = ({ENDLESS})")
     wait_until(lambda: parked(cluster.leader))
     holder.commit()
