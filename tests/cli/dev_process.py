@@ -12,9 +12,13 @@ from tests.waiting import wait_long
 
 
 class Dev:
-    """A running `octopii dev` in a process group of its own, as in a terminal."""
+    """A running `octopii dev` in a process group of its own, as a shell starts it.
 
-    def __init__(self, directory, *arguments):
+    A test that halts the node and then corrects the code needs `has_terminal`. The halt may come before the node has
+    reported that it is ready, and without a terminal that ends `octopii dev`.
+    """
+
+    def __init__(self, directory, *arguments, has_terminal=False):
         self.bind, self.http = free_addresses(2)
         self._log, self._read = directory / "output", 0
         environment = os.environ | {
@@ -22,12 +26,13 @@ class Dev:
             "OCTOPII_TLS_CA": "production.pem",
         }
         environment.pop("PYTHONDONTWRITEBYTECODE", None)
+        self._terminal_ends = os.openpty() if has_terminal else ()
         with self._log.open("wb") as log:
             self.process = subprocess.Popen(
                 [OCTOPII, "dev", "--bind", self.bind, "--http", self.http, *arguments],
                 cwd=directory,
                 env=environment,
-                stdin=subprocess.DEVNULL,
+                stdin=self._terminal_ends[1] if has_terminal else subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
                 start_new_session=True,
@@ -46,6 +51,8 @@ class Dev:
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self.process.pid, signal.SIGKILL)
         self.process.wait()
+        for descriptor in self._terminal_ends:
+            os.close(descriptor)
         wait_long(lambda: not is_reachable(f"http://{self.http}/livez"), detail=self._log.read_text)
 
 

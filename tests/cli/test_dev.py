@@ -96,7 +96,7 @@ def test_after_the_correction_of_a_command_it_continues_with_the_data(body, tmp_
     """The halt is printed once, and names no option of `serve`. A call that is made during the restarts waits."""
     source = tmp_path / "shop.py"
     source.write_text(PRICES.replace("pass", body))
-    with contextlib.closing(Dev(tmp_path, "--state-machine=shop:Shop")) as dev:
+    with contextlib.closing(Dev(tmp_path, "--state-machine=shop:Shop", has_terminal=True)) as dev:
         assert call(dev, tmp_path, "Shop.visit").stdout == b"1\n"
         refused = call(dev, tmp_path, "Shop.load", timeout=2)
         dev.expect("correct the code and save it")
@@ -113,7 +113,7 @@ def test_a_mistake_in_the_correction_loses_no_data(tmp_path):
     """The replay must not be accepted while a command fails that had succeeded. The one that halted may be removed."""
     source = tmp_path / "shop.py"
     source.write_text(PRICES.replace("pass", "open('prices.json')"))
-    with contextlib.closing(Dev(tmp_path, "--state-machine=shop:Shop")) as dev:
+    with contextlib.closing(Dev(tmp_path, "--state-machine=shop:Shop", has_terminal=True)) as dev:
         assert call(dev, tmp_path, "Shop.visit").stdout == b"1\n"
         call(dev, tmp_path, "Shop.load", timeout=2)
         dev.expect("correct the code and save it")
@@ -209,7 +209,7 @@ def test_an_intended_change_of_a_result_is_accepted_as_the_message_says(tmp_path
     """The correction also repairs a function that had made a statement fail."""
     source = tmp_path / "blog.py"
     source.write_text(BLOG)
-    with contextlib.closing(Dev(tmp_path, "--state-machine=blog:Blog")) as dev:
+    with contextlib.closing(Dev(tmp_path, "--state-machine=blog:Blog", has_terminal=True)) as dev:
         with BlockingClient(dev.bind) as client, contextlib.closing(sql.connect(client, autocommit=True)) as db:
             db.execute("CREATE TABLE post (address)")
             with pytest.raises(sql.Error):
@@ -288,7 +288,7 @@ def test_a_blocked_node_is_killed_for_a_restart(tmp_path):
     source = tmp_path / "shop.py"
     body = "import time; time.sleep(12); open('late', 'w')"
     source.write_text(PRICES.replace("pass", body))
-    with contextlib.closing(Dev(tmp_path, "--state-machine=shop:Shop")) as dev:
+    with contextlib.closing(Dev(tmp_path, "--state-machine=shop:Shop", has_terminal=True)) as dev:
         assert call(dev, tmp_path, "Shop.visit").stdout == b"1\n"
         call(dev, tmp_path, "Shop.load", timeout=1)
         dev.expect("correct the code and save it")
