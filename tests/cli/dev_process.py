@@ -15,7 +15,7 @@ class Dev:
     """A running `octopii dev` in a process group of its own, as a shell starts it.
 
     A test that halts the node and then corrects the code needs `has_terminal`. The halt may come before the node has
-    reported that it is ready, and without a terminal that ends `octopii dev`.
+    reported that it is ready. Without a terminal, such a halt ends `octopii dev`.
     """
 
     def __init__(self, directory, *arguments, has_terminal=False):

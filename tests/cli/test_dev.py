@@ -15,7 +15,7 @@ import pytest
 from msgspec.structs import replace
 
 from octopii import ApplyFailed, BlockingClient, BlockingNode, Config, ConfigError, OctopiiError, sql
-from octopii.base.advice import DEV_VARIABLE
+from octopii.base.advice import CAUSE_FIELD, DEV_VARIABLE, DevCause
 from octopii.cli.dev import session
 from octopii.cli.dev.directory import NAME, DevDirectory
 from octopii.cli.processes import running_processes
@@ -329,6 +329,20 @@ def test_a_slow_start_is_not_blamed_on_the_code(tmp_path, monkeypatch, capsys):
     slow.restart()
     slow.check()
     assert capsys.readouterr().err == "octopii dev: the node does not serve yet: it has not started\n"
+
+
+@pytest.mark.parametrize("was_ready", [False, True])
+def test_a_halt_is_a_failed_start_only_before_the_node_is_ready(was_ready, tmp_path, monkeypatch):
+    """After a later halt, `octopii dev` waits for the correction even without a terminal."""
+    monkeypatch.setattr(session, "Service", lambda *_: Mock(has_ended=False))
+    notices = Mock(**{"recv.side_effect": BlockingIOError})
+    directory = Mock(data=tmp_path / "node")
+    halted = session.Session(node=[], worker=[], application=[], environment={}, directory=directory, notices=notices)
+    halted.restart()
+    for notice in ("READY=1" if was_ready else "WATCHDOG=1", f"{CAUSE_FIELD}={DevCause.HALTED}"):
+        notices.recv.side_effect = [notice.encode(), BlockingIOError]
+        halted.check()
+    assert halted.has_failed is not was_ready
 
 
 def test_the_data_stays_until_a_reset_and_the_exit_code_is_that_of_the_application(tmp_path):
