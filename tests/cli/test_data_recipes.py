@@ -7,10 +7,11 @@ import runpy
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
 
 import pytest
 
-from octopii import BlockingClient, BlockingNode, Config, TooLarge, TypedStateMachine, command, sql, task
+from octopii import BlockingClient, BlockingNode, CallTimeout, Config, TooLarge, TypedStateMachine, command, sql, task
 from octopii.jobs.messages import KEEP_FAILED_SECONDS
 from octopii.jobs.states import KEEP_CANCELLED_SECONDS
 from octopii.store.store import StoreLimits
@@ -97,20 +98,36 @@ def emails(deployment):
 
 
 def test_an_interrupted_import_can_be_repeated(deployment, client, shop, tmp_path):
-    """The data is too large for one command. A broken line ends the first run, and a record changes before the next."""
+    """The data is too large for one command. A timeout ends the first run, and a record changes before the next."""
     wanted = {f"c{number}": f"{number:0200}@example.com" for number in range(5500)}
     with pytest.raises(TooLarge, match=r"docs/data\.md"):
         client.call(shop.add_missing, wanted)
     text = "id,email\n" + "".join(f"{customer},{email}\n" for customer, email in wanted.items())
-    (tmp_path / "customers.csv").write_bytes(text.encode().replace(b"c2500", b"\xff"))
-    with pytest.raises(UnicodeDecodeError):
+    (tmp_path / "customers.csv").write_text(text)
+    outcomes = [mock.DEFAULT, mock.DEFAULT, CallTimeout("late")]
+    with (
+        mock.patch.object(BlockingClient, "call", wraps=client.call, side_effect=outcomes),
+        pytest.raises(CallTimeout),
+    ):
         run_program(deployment, "Import existing data")
     assert len(emails(deployment)) == 2000
 
     client.call(shop.correct, "c42", wanted["c42"], ADDRESS)
-    (tmp_path / "customers.csv").write_text(text)
     run_program(deployment, "Import existing data")
     assert emails(deployment) == wanted | {"c42": ADDRESS}
+
+
+def test_the_import_of_an_id_with_two_addresses_keeps_the_row_that_the_user_chooses(deployment, tmp_path):
+    """The rows belong to different batches. If the first had been sent, the corrected file would not replace it."""
+    file, wrong_row = tmp_path / "customers.csv", "c0,typo@example.com\n"
+    others = "".join(f"c{number},{number}@example.com\n" for number in range(1, 1001))
+    file.write_text(f"id,email\n{wrong_row}{others}c0,{ADDRESS}\n")
+    with pytest.raises(SystemExit, match=r"line 1003: .*'c0'.* keep only one"):
+        run_program(deployment, "Import existing data")
+
+    file.write_text(file.read_text().replace(wrong_row, ""))
+    run_program(deployment, "Import existing data")
+    assert emails(deployment)["c0"] == ADDRESS
 
 
 @pytest.fixture
@@ -120,7 +137,7 @@ def read_customers(shop, tmp_path):
 
     def read(data, **options):
         (tmp_path / "customers.csv").write_bytes(data)
-        return dict(runpy.run_path("program.py")["read_customers"]("customers.csv", **options))
+        return runpy.run_path("program.py")["read_customers"]("customers.csv", **options)
 
     return read
 
@@ -132,6 +149,7 @@ SPREADSHEETS = {
     "title": "sep=;\nCustomers, May;;\n;;\n;id;email\n;c1;zoë@example.com\n",
     "typed by hand": 'Email , ID\nzoë@example.com\xa0, "c1"\n',
     "quotes": '"id";"notes";"email"\n"c1";"one;\ntwo";"zoë@example.com"\n',
+    "repeated row": "id,email\nc1,zoë@example.com\nc1,zoë@example.com\n",
     "repeated header": "ID,Email\nc1,zoë@example.com\nID,Email\n",
 }
 
