@@ -176,6 +176,12 @@ def test_the_import_stops_at_what_is_no_customer(read_customers, data):
         read_customers(data)
 
 
+def test_the_import_stops_at_a_row_with_more_cells_than_the_header(read_customers):
+    """A stray delimiter has cut the address in two. Empty cells at the end do no harm."""
+    with pytest.raises(SystemExit, match=r"line 3: .* more cells than the header"):
+        read_customers(b"id,email\nc1,zoe@example.com,,\nc2,ada@example,com\n")
+
+
 def test_a_wrong_value_is_traced_and_corrected(deployment, client, shop):
     """All nodes keep running."""
     history, state, correct = blocks("data", "Correct a wrong value", "sh")
