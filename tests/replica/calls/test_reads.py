@@ -2,7 +2,7 @@
 
 import pytest
 
-from octopii.wire.requests import Consistency, Done, ReadIndex
+from octopii.wire.requests import Consistency, Done, FailureKind, Query, ReadIndex
 from tests.replica.clusters import Cluster, Node
 
 
@@ -36,6 +36,20 @@ def test_a_follower_that_lacks_what_was_acknowledged_holds_the_query_back() -> N
     follower.stall_disk(False)
     cluster.wait(query)
     assert query.result == [b"4"]
+
+
+def test_query_that_waits_for_entries_ends_with_its_timeout() -> None:
+    """Otherwise the dead queries of a member that cannot catch up would fill `max_pending_calls`."""
+    cluster = Cluster(1)
+    follower = cluster.followers[0]
+    follower.stall_disk(True)
+    cluster.write(cluster.client(at=cluster.leader.id))
+    replies = cluster.request(follower, Query(1, Consistency.LINEARIZABLE, [b"count"], timeout_ns=300_000_000))
+    cluster.world.run(0.29)
+    assert not replies
+    cluster.world.run(0.2)
+    assert [reply.kind for reply in replies] == [FailureKind.CALL_TIMEOUT]
+    assert follower.replica.calls.queries.pending == (0, 0)
 
 
 def wait_for_another(cluster: Cluster, old: Node) -> Node:
