@@ -15,6 +15,7 @@ from octopii.sql.messages import Read, Statement, encode
 from octopii.version import CLUSTER_VERSION, QUERY_TIME_VERSION
 from octopii.wire.requests import Consistency, Query, QueryReply
 from octopii.wire.subscriptions import Event, Observe, Unsubscribe
+from tests.replica.calls.loaded_clusters import LoadedCluster, failures
 from tests.replica.deploys import result, running
 from tests.replica.parts import Parts
 
@@ -386,3 +387,26 @@ def test_generated_calls_see_a_current_time_that_never_goes_back(seed):
                 else:
                     assert found == command
     assert {node.replica.calls.queries.pending for node in cluster.nodes.values()} == {(0, 0)}
+
+
+@pytest.mark.slow
+def test_slow_queries_that_arrive_together_cost_one_second_run():
+    """The time that was logged for the first is new enough for the others, however long the throttle holds them."""
+    loaded = LoadedCluster(members=1, compact_interval=600.0)
+    clients = [loaded.client() for _ in range(5)]
+    loaded.cluster.wait(*(loaded.read(client, 1.5) for client in clients))  # the throttle learns what they cost
+    state_machine = loaded.leader.applier.state_machine
+    spend = state_machine.trouble
+    runs = []
+
+    def read_clock(command):
+        runs.append(state_machine.clock.now())
+        spend(command)
+
+    state_machine.trouble = read_clock
+    loaded.world.run(3.0)
+    arrival = loaded.leader.wall / 1e9
+    calls = [loaded.read(client, 1.5) for client in clients]
+    loaded.cluster.wait(*calls)
+    assert not failures(calls)
+    assert [seen > arrival for seen in runs] == [False] + [True] * 5

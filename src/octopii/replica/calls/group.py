@@ -48,12 +48,12 @@ class CallGroup:
         self.subscriptions: Final = Subscriptions(node, core.health, core.pipeline, self.query_time, numbers)
         self.throttle: Final = Throttle(node, core.pipeline, self.serve)
 
-    def serve(self, origin: Origin, request: requests.CallRequest, principal: str) -> None:
-        """Accept or refuse commands or queries that need not wait for the throttle."""
+    def serve(self, origin: Origin, request: requests.CallRequest, principal: str, waited: float = 0.0) -> None:
+        """Accept or refuse commands or queries that the throttle lets pass, after they have `waited` there."""
         if isinstance(request, requests.Propose):  # the order of the branches only matters for speed
             self.proposals.propose(origin, request)
         elif isinstance(request, requests.Query):
-            self.queries.query(origin, request)
+            self.queries.query(origin, request, waited)
         elif isinstance(request, requests.ProposeMinVersion):
             batch = requests.Propose(request.request_id, request.batch)
             upgrades = self.cluster_upgrades if isinstance(request.batch, StoreBatch) else self.upgrades

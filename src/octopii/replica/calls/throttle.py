@@ -117,7 +117,7 @@ class Throttle:
     """See the module's docstring. `serve` gets the requests whose wait is over. Call `review` at `next_wake`."""
 
     def __init__(
-        self, node: LocalNode, pipeline: ApplyPipeline, serve: Callable[[Origin, CallRequest, str], None]
+        self, node: LocalNode, pipeline: ApplyPipeline, serve: Callable[[Origin, CallRequest, str, float], None]
     ) -> None:
         self._node = node
         self._pipeline = pipeline
@@ -272,9 +272,9 @@ class Throttle:
             else:
                 if now > ticket.since + WARNING_SECONDS and node.leadership.leader:
                     self._warns_until = now + MEMORY_SECONDS / 2
-                request = _after_wait(ticket.request, now - ticket.since)
+                waited = now - ticket.since
                 self._admit(ticket)
-                self._serve(flow.origin, request, ticket.principal)
+                self._serve(flow.origin, _after_wait(ticket.request, waited), ticket.principal, waited)
             if flow.waiting:
                 heapq.heappush(places, place(number))
 
