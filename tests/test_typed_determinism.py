@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 import msgspec
 import pytest
 
-from octopii import TypedStateMachine, command
+from octopii import TypedStateMachine, command, query
 from octopii.testing import Cause, NotDeterministic, check_determinism
 from tests.typed_machines import Visits
 
@@ -136,6 +136,10 @@ class Depot(TypedStateMachine, transactional=True):
         self.labels.append(Label(self.parcels[0].currency))
         return self.labels[-1]
 
+    @query
+    def labels_of_parcels(self) -> list[Label]:
+        return [Label(parcel.currency) for parcel in self.parcels]
+
 
 NAN_IS_NEVER_EQUAL = pytest.mark.skipif(Parcel() != Parcel(), reason="this Python compares the fields one by one")
 
@@ -158,3 +162,8 @@ def test_difference_after_a_restore_names_its_cause(method, advice):
 def test_correct_use_of_restored_values_passes(method):
     """These commands follow the advice, or store a struct that omits its defaults."""
     check_determinism(Depot, [Depot.fill.encode(), method.encode()], other_processes=False)
+
+
+def test_query_for_structs_that_omit_defaults_passes():
+    """The check compares the bytes of results, and a restored instance has only a copy of the default."""
+    check_determinism(Depot, [Depot.fill.encode()], queries=[Depot.labels_of_parcels.encode()], other_processes=False)
