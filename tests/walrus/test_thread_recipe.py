@@ -44,3 +44,29 @@ def test_the_recipe_loses_no_entry_that_has_failed(tmp_path):
             consume(log, lambda entry: 1 / (entry.offset - 50))
     with Walrus(tmp_path) as log:
         assert 0 < log.read_next("orders").offset <= 50
+
+
+def empty(log):
+    """Run the page's function that empties the topic."""
+    (source,) = [text for text in blocks("docs/walrus.md", "python") if "def empty" in text]
+    names = {}
+    exec(source, names)
+    names["empty"](log)
+
+
+@pytest.mark.parametrize("old", [ENTRIES[:20], ENTRIES], ids=["in the last batch", "in an earlier batch"])
+def test_the_recipe_gets_all_new_entries_of_a_topic_that_is_emptied(tmp_path, old):
+    """The topic is emptied as the page says, and refilled while a batch is in progress."""
+    new = [b"new %d" % number for number in range(50)]
+    done = []
+
+    def process(entry):
+        if entry.offset == 0:
+            empty(log)
+            log.extend("orders", new)
+        done.append(entry.data)
+
+    with Walrus(tmp_path) as log:
+        log.extend("orders", old)
+        consume(log, process)
+    assert sorted(data for data in done if data not in old) == sorted(new)

@@ -1,5 +1,6 @@
 """The state of topics and segments in memory: chains of blocks, tails, cursors, and free blocks."""
 
+import sys
 from array import array
 from bisect import bisect_right
 from typing import Final, NamedTuple
@@ -21,6 +22,21 @@ class Cursor:
         self.offset: int = offset
         self.processed: int = offset
         self.saved: int = saved
+
+
+class FollowerPosition:
+    """The read position of one loop over a `Follower`. It is never saved, and changes only within a call of the log."""
+
+    def __init__(self, topic: str, start: int | None) -> None:
+        self.topic: Final = topic
+        self.offset: int = start or 0
+        """The offset after the last read. It moves back like a cursor, so entries that were read beyond it are gone."""
+        self.reached: int = sys.maxsize if start is None else start
+        """The same offset before it moved back. Only a trim beyond it is an error."""
+
+    def next_offset(self, topic: "Topic") -> int:
+        """Return the offset of the entry to read next."""
+        return max(self.offset, min(topic.trim_offset, self.reached))
 
 
 class BlockHandle(NamedTuple):
