@@ -68,3 +68,15 @@ def test_invalid_variable_is_ignored_with_a_warning(servers, monkeypatch, caplog
     open_store(URL).write("file", [b"data"], 4)
     assert name in caplog.text
     assert "hunter2" not in caplog.text
+
+
+@pytest.mark.parametrize("step", [1, -1], ids=["proxy first", "certificate first"])
+def test_damaged_certificate_of_a_proxy_is_ignored_with_a_warning(servers, monkeypatch, caplog, step):
+    """The proxy is still used, whatever the order of the variables."""
+    store, proxy = servers
+    certificate = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n"
+    for name, value in [("AWS_PROXY_URL", url_of(proxy)), ("AWS_PROXY_CA_CERTIFICATE", certificate)][::step]:
+        monkeypatch.setenv(name, value)
+    open_store(URL).write("file", [b"data"], 4)
+    assert "AWS_PROXY_CA_CERTIFICATE" in caplog.text
+    assert (store.requests, list(proxy.objects.values())) == ([], [b"data"])

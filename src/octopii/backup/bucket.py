@@ -69,11 +69,12 @@ def _options_from_environment(url: str) -> "ClientConfig":
     """An invalid variable may be meant for another program, so it must not keep a node from starting."""
     prefix = _VARIABLE_PREFIXES[url.partition(":")[0]]
     options: ClientConfig = {}
-    for name, value in os.environ.items():
+    # obstore parses PROXY_CA_CERTIFICATE only beside PROXY_URL. That comes first, so the certificate gets the blame.
+    for name, value in sorted(os.environ.items(), reverse=True):
         if value and re.fullmatch(f"{prefix}({_CLIENT_VARIABLES})", name):
             option = cast("ClientConfig", {name.removeprefix(prefix).lower(): value})
             try:
-                HTTPStore("https://localhost", client_options=option)  # this only parses it
+                HTTPStore("https://localhost", client_options=options | option)  # this only parses them
             except (BaseError, ValueError):
                 logger.warning("the archive ignores %s, because obstore rejects its value: correct or remove it", name)
             else:
