@@ -115,7 +115,7 @@ def test_manage_py_test_starts_nodes_of_its_own(project, tmp_path):
 def test_blocks_report_a_lost_transaction(project):
     """They raise or warn, and the connection works afterwards."""
     project.use(free_addresses(1)[0])
-    assert "Ran 4 tests" in project.run("python manage.py test error_cases")
+    assert "Ran 6 tests" in project.run("python manage.py test error_cases")
 
 
 def test_manage_py_test_with_parts(project):

@@ -7,7 +7,7 @@ import re
 import sqlite3
 import warnings
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
 from urllib.parse import urlparse
 
 import pytest
@@ -345,6 +345,25 @@ def test_session_warns_if_closing_drops_rows_that_a_file_would_keep(run, is_asyn
     with warnings.catch_warnings(record=True, action="always", category=RuntimeWarning) as caught:
         assert run(program, "octopii://{}", is_async=is_async) == (2 if end is Session.commit else 1)
     assert ["begin_nested()" in str(each.message) for each in caught] == [True] * warns
+
+
+@pytest.mark.parametrize("raises", [False, True])
+def test_session_in_an_exception_handler_warns_unless_it_raises(run, raises):
+    """The exception that its caller is handling does not explain why its rows are dropped."""
+
+    def program(engine):
+        try:
+            raise LookupError
+        except LookupError:
+            with suppress(ValueError), Session(engine) as session:
+                with session.begin_nested():
+                    session.execute(INSERT)
+                if raises:
+                    raise ValueError from None
+
+    with warnings.catch_warnings(record=True, action="always", category=RuntimeWarning) as caught:
+        run(program, "octopii://{}")
+    assert ["begin_nested()" in str(each.message) for each in caught] == ([] if raises else [True])
 
 
 @pytest.mark.usefixtures("warnings_reach_the_log")

@@ -1,5 +1,7 @@
 """Tests of blocks that go on after an error has ended their transaction, which `manage.py test` runs."""
 
+import warnings
+
 from database_cases import LAST_ROW
 from django.db import DatabaseError, IntegrityError, transaction
 from django.test import TransactionTestCase
@@ -12,6 +14,27 @@ class LostTransactions(TransactionTestCase):
         with self.assertWarnsRegex(RuntimeWarning, "has stored nothing"), transaction.atomic():
             Order.objects.create(item="first")
             self.assertRaisesMessage(IntegrityError, "row id", Order.objects.raw(LAST_ROW).__getitem__, 0)
+
+    def test_a_block_in_an_exception_handler_warns_too(self):
+        """The exception that its caller is handling says nothing about the block."""
+        try:
+            Order.objects.get()
+        except Order.DoesNotExist:
+            self.test_a_block_warns_if_it_has_caught_the_loss_of_its_writes()
+
+    def test_a_block_in_an_exception_handler_does_not_warn_if_it_raises(self):
+        """The program gets the error."""
+        try:
+            Order.objects.get()
+        except Order.DoesNotExist:
+            with (
+                warnings.catch_warnings(record=True, action="always", category=RuntimeWarning) as caught,
+                self.assertRaisesMessage(IntegrityError, "row id"),
+                transaction.atomic(),
+            ):
+                Order.objects.create(item="first")
+                Order.objects.raw(LAST_ROW)[0]
+        assert not caught
 
     def test_a_block_raises_if_an_inner_block_has_lost_its_writes(self):
         """Its hooks do not run, its later statements are refused, and the next block works."""
