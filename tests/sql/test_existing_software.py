@@ -11,7 +11,7 @@ from contextlib import closing, suppress
 from urllib.parse import urlparse
 
 import pytest
-from sqlalchemy import create_engine, event, exc, text
+from sqlalchemy import StaticPool, create_engine, event, exc, text
 from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import Session
 from sqlalchemy.util import greenlet_spawn
@@ -457,3 +457,40 @@ def test_empty_value_of_a_fixed_setting_is_refused(cluster, name):
     """SQLite takes it for a value, so answering it like a question would ignore a change."""
     with closing(sql.connect(cluster.client)) as db, pytest.raises(sql.DatabaseError, match="refused"):
         db.execute(f"PRAGMA {name}=''")
+
+
+def test_static_pool_lets_another_task_roll_back(run, cluster):
+    """The tasks take turns, as a test and its fixture do. So the writer's next transaction commits."""
+
+    async def program():
+        engine = create_async_engine(LIKE_SQLITE.format(cluster.addresses[1]), poolclass=StaticPool)
+
+        async def check_and_undo():
+            assert await connection.scalar(COUNT) == 2
+            await connection.rollback()
+
+        try:
+            async with engine.connect() as connection:
+                await connection.execute(INSERT)
+                await asyncio.create_task(check_and_undo())
+                await connection.execute(INSERT)
+                await connection.commit()
+                return await connection.scalar(COUNT)
+        finally:
+            await engine.dispose()
+
+    assert asyncio.run(program()) == 2
+
+
+def test_default_pool_keeps_a_write_while_another_connection_is_returned(run):
+    """The manual recommends it instead of `StaticPool`, where that return rolls the write back."""
+
+    def program(engine):
+        with engine.begin() as writer:
+            writer.execute(INSERT)
+            with engine.connect() as reader:
+                reader.execute(COUNT)
+        with engine.connect() as reader:
+            return reader.scalar(COUNT)
+
+    assert run(program) == 2
