@@ -340,6 +340,16 @@ def test_a_transaction_needs_one_call_for_each_statement_and_two_entries(
     assert runs["INSERT INTO t (n) VALUES (0)"] == 10
 
 
+def test_a_write_in_autocommit_that_scans_30_000_rows_takes_no_turn(connect, calls):
+    """It is one command. If its process were killed with the turn, all other writers would wait for its lease."""
+    db = connect(autocommit=True)
+    db.execute("INSERT INTO t (n) VALUES (0)")
+    db.execute("CREATE TABLE u AS SELECT a.key AS n FROM json_each(?1) a, json_each(?1) b", [json.dumps([0] * 174)])
+    calls.clear()
+    assert db.execute("UPDATE t SET n = (SELECT sum(n) FROM u WHERE n % 2 = ?)", [1]).rowcount == 1
+    assert calls == ["propose"]
+
+
 def test_the_next_holder_waits_for_no_round_of_heartbeats(cluster, connect, calls, monkeypatch):
     """After a wait with a subscription, it sends its first statement once, as a stale query."""
     monkeypatch.setattr(channel, "NODE_WAIT_SECONDS", math.inf)

@@ -17,7 +17,7 @@ import apsw
 from octopii.machine_api.quick import query_quickly
 from octopii.sql import pages, uploads
 from octopii.sql.client.open_transaction import OpenTransaction
-from octopii.sql.engine import database, quick, reads, recursion
+from octopii.sql.engine import budget, database, quick, reads, recursion
 from octopii.sql.flags import FLAGS, LIKE_FLAG, QUERY_ONLY, encode_flags, split_flags
 from octopii.sql.messages import (
     Applied,
@@ -49,6 +49,7 @@ def lower_limits(monkeypatch):
     """Bring the limits within reach, and make statements quick soon, however busy the host is."""
     monkeypatch.setattr(database, "MAX_VALUE_BYTES", workloads.VALUE_BYTES)
     monkeypatch.setattr(database, "MAX_STEPS", workloads.STEPS)
+    monkeypatch.setattr(budget, "MAX_WIDE_CHECKS", workloads.WIDE_CHECKS)
     monkeypatch.setattr(pages, "MAX_RESULT_BYTES", workloads.RESULT_BYTES)
     monkeypatch.setattr(reads, "QUICK_SECONDS", 1000.0)
     for name in ("MAX_SECONDS", "USUAL_SECONDS"):

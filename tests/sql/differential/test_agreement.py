@@ -113,7 +113,7 @@ print([replay(log, {version}) for log in ast.literal_eval(sys.stdin.read())])
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize(("release", "version"), [("1.4", 5), ("1.5", 6)])
+@pytest.mark.parametrize(("release", "version"), [("1.4", 5), ("1.5", 6), ("1.6", 7)])
 def test_earlier_cluster_version_replays_as_in_its_release(tmp_path, monkeypatch, release, version):
     """That includes the results that depend on what the connection has run."""
     require_history(release)

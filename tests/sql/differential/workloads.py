@@ -12,7 +12,8 @@ from octopii.sql.flags import FLAGS
 VALUE_BYTES = 48 << 10
 RESULT_BYTES = 128 << 10
 STEPS = 200_000
-"""These stand in for `MAX_VALUE_BYTES`, `MAX_RESULT_BYTES` and `MAX_STEPS`, which take long to reach."""
+WIDE_CHECKS = 12
+"""These stand in for `MAX_VALUE_BYTES`, `MAX_RESULT_BYTES`, `MAX_STEPS` and `MAX_WIDE_CHECKS`, which are far away."""
 
 _SIZES = [limit + more for limit in (quick.MAX_QUICK_VALUE_BYTES, VALUE_BYTES) for more in (-4000, -1, 0, 1, 4000)]
 _NUMBERS = [0, 1, -1, 2, 7, *_SIZES, *(-size for size in _SIZES)]

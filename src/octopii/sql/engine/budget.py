@@ -5,12 +5,16 @@ is therefore undone. Its client then tries it on one member, where it has a time
 
 Only a write whose work can be out of proportion to its table has a budget. That is decided by its words and by the
 names in the schema, because SQLite's authorizer does not see a cached statement. A false match only costs a trial.
+
+The steps of a statement depend on the version of SQLite, so ordinary writes should stay far below their budget. From
+`WIDE_BUDGET_VERSION` on, it is narrow only if a value can grow with each step, or if the steps prove to be costly.
 """
 
-from collections.abc import Set
+from collections.abc import Callable, Set
 from functools import cached_property
 
-from octopii.sql.engine.connection_state import ConnectionState
+from octopii.sql.engine.calls import STEPS_PER_CALL
+from octopii.sql.engine.connection_state import JSON_AGGREGATES, ConnectionState
 from octopii.sql.messages import Statement
 from octopii.sql.tokens import first_word, unquote, words
 
@@ -18,8 +22,18 @@ from octopii.sql.tokens import first_word, unquote, words
 MAX_CHECKS = 10
 """Maximum checks of the steps, each after `STEPS_PER_CHECK`: a few milliseconds."""
 
+MAX_WIDE_CHECKS = 200
+"""The same from `WIDE_BUDGET_VERSION` on, if no value can grow: a scan of a few hundred thousand rows."""
+
+MAX_WIDE_CALL_STEPS = 40_000 * STEPS_PER_CALL
+MAX_WIDE_ROW_BYTES = 64 << 20
+"""Calls of functions in Python, and bytes of rows that are not large, after which the budget is no longer wide.
+
+Each takes only a few steps. Half of each limit is more than a statement can spend between two checks.
+"""
+
 MAX_RECURSIVE_CHECKS = 3
-"""The same for a recursive query. The bytes of its paths grow with the square of its steps."""
+"""Maximum checks of a recursive query. The bytes of its paths grow with the square of its steps."""
 
 MAX_WRITTEN_BYTES = 32 << 20
 """Maximum bytes of large rows, of which each takes only a few steps."""
@@ -27,21 +41,30 @@ MAX_WRITTEN_BYTES = 32 << 20
 MAX_PARAMETER_SETS = 200
 """Maximum rows of an `executemany`. An exact count of their steps would have to compile the statement for each."""
 
-_JSON_AGGREGATES = frozenset({"json_group_array", "json_group_object", "jsonb_group_array", "jsonb_group_object"})
-
 
 class OverBudget(Exception):
     """A statement needs a trial. Its transaction has to be rolled back."""
 
 
 class Budget:
-    """What one run of a statement has spent."""
+    """What one run of a statement has spent. `scans_child` is `Database._scans_child`, which takes milliseconds."""
 
-    def __init__(self, statement: Statement, state: ConnectionState, *, is_exact: bool) -> None:
+    def __init__(
+        self,
+        statement: Statement,
+        state: ConnectionState,
+        scans_child: Callable[[Statement], bool],
+        *,
+        is_exact: bool,
+        is_wide: bool,
+    ) -> None:
         self._statement = statement
         self._state = state
+        self._scans_child = scans_child
         self._is_exact = is_exact
+        self._is_wide = is_wide
         self._checks = 0
+        self._call_steps = 0
         self._written_bytes = 0
         self.is_compiling: bool = False
         """The planner reports steps too, but not on a member that has the statement cached."""
@@ -60,28 +83,54 @@ class Budget:
             return False
         return {"update", "from"} <= self._words or self._mentions(self._state.indirect_tables)
 
+    @cached_property
+    def _applies_to_foreign_key(self) -> bool:
+        # The plan of an INSERT can have a scan that runs only while a key is violated. That is no reason for a trial
+        # of each bulk load, whose steps cannot be counted.
+        is_insert = first_word(self._statement.text) == "insert" and "replace" not in self._words
+        is_bulk_load = is_insert and len(self._statement.parameters) > MAX_PARAMETER_SETS
+        return self._is_wide and not is_bulk_load and self._scans_child(self._statement)
+
+    @cached_property
+    def _may_grow(self) -> bool:
+        # Members differ in what they have compiled. But only an exact count undoes a write, and its new connection has
+        # compiled nothing else. The words spare most writes that second run.
+        return self._state.has_compiled_growth and (
+            "with" in self._words or self._mentions(self._state.indirect_tables)
+        )
+
     def _mentions(self, names: Set[str]) -> bool:
         return not names.isdisjoint(map(unquote, self._words))
 
     def check_start(self, *, has_recursive_triggers: bool) -> None:
         """Raise `OverBudget` if the statement must not even begin."""
-        # These two can exhaust the memory before the first check. SQLite limits a growing JSON value only from 3.55 on.
-        builds_json = "_group_" in self._statement.sql.lower() and self._mentions(_JSON_AGGREGATES)
+        # These two can exhaust the memory before the first check.
+        builds_json = "_group_" in self._statement.sql.lower() and self._mentions(JSON_AGGREGATES)
         may_recurse = has_recursive_triggers and self._mentions(self._state.indirect_tables)
+        has_many_rows = len(self._statement.parameters) > MAX_PARAMETER_SETS
         # A full-text table compiles its view within a statement's steps, and only once for each connection.
-        is_uncountable = self._state.has_indexed_view or len(self._statement.parameters) > MAX_PARAMETER_SETS
-        if (builds_json or may_recurse or is_uncountable) and self._applies:
+        if (builds_json or may_recurse or self._state.has_indexed_view or has_many_rows) and self._applies:
+            raise OverBudget
+        if has_many_rows and self._applies_to_foreign_key:
             raise OverBudget
 
-    def on_steps(self) -> bool:
-        """The statement has taken `STEPS_PER_CHECK` more steps. Return whether it has to stop."""
+    def on_steps(self, call_steps: int, row_bytes: int) -> bool:
+        """The statement has taken `STEPS_PER_CHECK` more steps. Return whether it has to stop.
+
+        `call_steps` are those of its calls since the last check, and `row_bytes` is `RowChanges.small_row_bytes`.
+        """
         if self.is_compiling:
             return False
         self._checks += 1
-        limit = MAX_RECURSIVE_CHECKS if {"with", "union"} <= self._words else MAX_CHECKS
-        if not self._is_exact:
-            limit //= 2  # so that what passes here also passes on a member that counts exactly
-        self.is_spent |= self._checks > limit and self._applies
+        self._call_steps += call_steps
+        margin = 1 if self._is_exact else 2  # so that what passes here also passes on a member that counts exactly
+
+        is_costly = margin * self._call_steps > MAX_WIDE_CALL_STEPS or margin * row_bytes > MAX_WIDE_ROW_BYTES
+        if self._is_wide and not is_costly and not self._may_grow:
+            limit = MAX_WIDE_CHECKS
+        else:
+            limit = MAX_RECURSIVE_CHECKS if {"with", "union"} <= self._words else MAX_CHECKS
+        self.is_spent |= margin * self._checks > limit and (self._applies or self._applies_to_foreign_key)
         return self.is_spent
 
     def on_large_row(self, size: int) -> bool:

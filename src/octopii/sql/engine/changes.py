@@ -42,6 +42,8 @@ class RowChanges:
         """A stricter hash for two programs: it also covers order, the old keys of updates, and failed statements."""
         self.is_partial: bool = False
         """Whether the hashes lack rows or values."""
+        self.small_row_bytes: int = 0
+        """The bytes of the rows below `LARGE_ROW_BYTES`."""
 
     def install(self, connection: apsw.Connection) -> None:
         """Watch a connection. It must not have prepared a statement that changes rows."""
@@ -78,6 +80,8 @@ class RowChanges:
         self.total += xxh3_64_intdigest(encoded)
         if len(encoded) >= LARGE_ROW_BYTES:
             self._on_large_row(len(encoded), row.depth)
+        else:
+            self.small_row_bytes += len(encoded)
         if self.is_strict:
             self._add_in_order(row)
 

@@ -24,6 +24,9 @@ from octopii.sql.tokens import unquote, words
 AUTOMERGE_ROW_ID: Final = 2
 """The row of the table NAME_stat in which FTS3 and FTS4 store their only setting."""
 
+JSON_AGGREGATES: Final = frozenset({"json_group_array", "json_group_object", "jsonb_group_array", "jsonb_group_object"})
+"""SQLite limits their growing values only from 3.55 on."""
+
 _LOADED_ON_DEMAND: Final = "SELECT name FROM sqlite_schema WHERE type IN ('table', 'view') AND rootpage = 0"
 _VIEWS_AND_TRIGGERED: Final = "SELECT tbl_name FROM sqlite_schema WHERE type IN ('trigger', 'view')"
 
@@ -38,6 +41,8 @@ class ConnectionState:
         """Whether the last transaction has set `defer_foreign_keys`."""
         self.must_expire: bool = False
         """Whether `expire_statements` has to be called before the next statement."""
+        self.has_compiled_growth: bool = False
+        """Whether any statement so far has a recursive query or one of `JSON_AGGREGATES`, also in a view or trigger."""
 
         for (name,) in self._query(_LOADED_ON_DEMAND):
             self._query(f"EXPLAIN QUERY PLAN SELECT 1 FROM {_quote(name)}")
@@ -98,6 +103,8 @@ class ConnectionState:
         if action == apsw.SQLITE_PRAGMA and value is not None and name.lower() == "defer_foreign_keys":
             self.has_deferred = True
             self.must_expire = True  # compiling it sets it, but SQLite expires statements only if it also runs
+        if action == apsw.SQLITE_RECURSIVE or (action == apsw.SQLITE_FUNCTION and value in JSON_AGGREGATES):
+            self.has_compiled_growth = True
         writes_settings = action in (apsw.SQLITE_INSERT, apsw.SQLITE_DELETE) and name in self._watched_tables
         creates_settings = action == apsw.SQLITE_CREATE_TABLE and name in self._fts4_settings
         if writes_settings or creates_settings:
