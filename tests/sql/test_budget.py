@@ -279,6 +279,14 @@ def test_short_scan_of_a_child_table_needs_no_trial():
     assert execute(customers(CUSTOMER, ORDERS), DELETE).row_count == 200
 
 
+@pytest.mark.parametrize("has_budget", [False, True])
+def test_replay_advises_the_earlier_apsw_only_after_a_write_with_a_budget(has_budget):
+    """Other writes do not depend on a count of steps, unless they are near `MAX_STEPS`."""
+    member = create_member()
+    execute(member, "CREATE TABLE t AS SELECT 1", has_budget=has_budget)
+    assert ("apsw" in member.environment.replay_advice) is has_budget
+
+
 @pytest.mark.slow
 def test_members_agree_near_the_limit(low_limit):
     """One has the statement cached, with the steps of earlier runs. The other has just been restored."""

@@ -148,6 +148,8 @@ class Availability:
         """Whether `octopii dev` runs the node. It restarts the node by itself, and lacks the options of `serve`."""
         self.command_remedy: str = ""
         """What to do about a command that halts or blocks a node of `octopii dev` or of a test; empty for others."""
+        self.replay_advice: str = ""
+        """What the state machine advises before any remedy that accepts a replay; empty if nothing."""
 
     def _update(self) -> None:
         before = self.write_refusal
@@ -214,6 +216,8 @@ class Availability:
             remedy = self.command_remedy
         elif self.waits_for_dev:
             remedy = WAIT_FOR_REPLAY
+        elif self.replay_advice and (failure.cause is FailureCause.REPLAY or failure.is_against_receipt):
+            remedy = f"{self.replay_advice}.\nIn any case, {remedy}"
         return f"{failure.describe(self._leadership.node_id)}; {remedy}"
 
     def _refuse_halted(self, failure: LocalFailure, *, whole_cluster: bool) -> None:

@@ -41,6 +41,12 @@ MAX_WRITTEN_BYTES = 32 << 20
 MAX_PARAMETER_SETS = 200
 """Maximum rows of an `executemany`. An exact count of their steps would have to compile the statement for each."""
 
+REPLAY_ADVICE = (
+    "if the package apsw has changed, first go back to the earlier apsw, and upgrade it only after a clean stop: the "
+    "log has SQL writes with a budget of steps, which each version counts differently, so --accept-replay can lose "
+    "such writes or apply them twice"
+)
+
 
 class OverBudget(Exception):
     """A statement needs a trial. Its transaction has to be rolled back."""
