@@ -12,12 +12,18 @@ from tests.sql.long_queries import numbers
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(400)]
 
 PRICE = 100
+PROGRAM = """
+from octopii.sql import SqliteStateMachine
+from octopii.sql.engine import budget
+
+budget.MAX_WIDE_CHECKS = 10  # seconds of work would cause a snapshot, which leaves nothing to replay
+"""
 SCHEMA = f"""
     CREATE TABLE users (id INTEGER PRIMARY KEY);
     CREATE TABLE orders (user INTEGER);
     CREATE INDEX by_user ON orders (user);
     CREATE TABLE reports (last, n);
-    INSERT INTO users SELECT n FROM {numbers(280_000)};
+    INSERT INTO users SELECT n FROM {numbers(14_000)};
     INSERT INTO orders SELECT id FROM users WHERE id < 100;
 """
 REPORT = "INSERT INTO reports SELECT ?1, count(*) FROM users WHERE id <= ?1 AND id NOT IN (SELECT user FROM orders)"
@@ -32,14 +38,14 @@ def test_halted_replay_advises_the_earlier_apsw_which_keeps_all_writes(tmp_path,
     """So does an export. The two versions of SQLite need a different number of steps for `NOT IN`."""
     earlier = {"PYTHONPATH": old_apsw()}
     settings = "rolling_deploys = false" if size > 1 else ""  # or the nodes would stand by, and replay nothing
-    with Tills(tmp_path, size, machine="till:SqlTill", settings=settings) as tills:
+    (tmp_path / "app.py").write_text(PROGRAM)
+    with Tills(tmp_path, size, machine="app:SqliteStateMachine", settings=settings) as tills:
         tills.variables = earlier
         tills.serve(tills.addresses, PRICE)
         tills.wait_for_archive()
         with connect(tills) as db:
             db.executescript(SCHEMA)
-            assert tills.run("snapshot", "create", "--every-node").returncode == 0
-            for last in range(200_000, 281_000, 20_000):
+            for last in range(10_000, 14_000, 500):
                 db.execute(REPORT, [last])
             written = db.execute("SELECT * FROM reports").fetchall()
         tills.wait_for_archive()
@@ -50,7 +56,6 @@ def test_halted_replay_advises_the_earlier_apsw_which_keeps_all_writes(tmp_path,
         tills.start(tills.addresses, PRICE)
         tills.wait_for_halt(1)
         for message in (tills.status(1)["warnings"]["apply"], export.stderr.decode()):
-            print(message)
             assert message.index("go back to the earlier apsw") < message.index("--accept-replay can lose such writes")
             assert message.index("--accept-replay") == message.index("--accept-replay can lose")
 
