@@ -269,7 +269,7 @@ def test_executemany_of_a_parent_needs_a_trial_only_for_a_scan(sql, reply):
     assert type(execute(customers(CUSTOMER, DEFERRED), sql, MANY)) is reply
 
 
-def test_scan_of_a_child_table_has_no_budget_in_version_7():
+def test_scan_of_a_child_table_has_no_budget_in_version_7(low_limit):
     """Members of 1.6 run the statement."""
     assert execute(customers(CUSTOMER, ORDERS, cluster_version=7), DELETE).row_count == 200
 
