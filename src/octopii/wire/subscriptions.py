@@ -8,7 +8,7 @@ here or on another node, uses a new id, and ignores events with the old one.
 
 **Flow control.** The node counts the bytes of the results that the client has not acknowledged. From `WINDOW_BYTES` on,
 it sends nothing more for this subscription, and stores nothing either: when there is room again, it reads the state
-again. So a slow client costs the node nothing.
+again. So a slow client costs the node at most one window and one result.
 """
 
 from typing import Annotated

@@ -8,6 +8,7 @@ import pytest
 from octopii import CommandError, StateMachine
 from octopii.replica.apply.work import ObserveResult, QueryResult
 from octopii.replica.calls import reads
+from octopii.replica.calls.events import EventQueue
 from octopii.replica.calls.observed_queries import Observation, ObservedQueries
 from octopii.replica.calls.query_time import MAX_WAIT_SECONDS
 from octopii.sql import SqliteStateMachine
@@ -311,7 +312,8 @@ def test_second_observer_waits_for_the_same_entry():
 def test_observer_of_a_slow_query_waits_only_for_its_second_run():
     """The share of the apply thread would add nine times the first one."""
     parts = Parts()
-    observed = ObservedQueries(parts.outbox, parts.query_time)
+    events = EventQueue(parts.outbox, parts.clock, parts.node.connections)
+    observed = ObservedQueries(parts.outbox, events, parts.query_time)
     observed.add(Observation(origin="client", request_id=1, query=b"now"))
     observed.maybe_run(parts.clock.now)
     observed.on_result(ObserveResult([b"old"], 0.4, False, None, clock_readers={b"now"}), parts.clock.now)

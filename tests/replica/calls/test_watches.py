@@ -9,13 +9,16 @@ from octopii.machines import KvStateMachine
 from octopii.replica.apply.applier import Applier
 from octopii.replica.apply.work import HistoryRead, WatchWork
 from octopii.replica.calls import watches
+from octopii.replica.calls.events import EventQueue
 from octopii.replica.calls.watches import Watches, WatchSubscription
 from octopii.replica.core.actions import ActionQueue
+from octopii.replica.core.local_node import LocalClock
 from octopii.store.built_in import BuiltInState
 from octopii.store.messages import Change, KeyChange, WatchedChanges, Write, decode_watched, encode
 from octopii.store.store import StoreLimits
 from octopii.wire.entries import DeclaredErrorResult
 from octopii.wire.subscriptions import WINDOW_BYTES, Event
+from tests.replica.parts import idle_connections
 
 
 class History:
@@ -27,7 +30,9 @@ class History:
         )
         self.store = self.applier.state.built_in.store
         self.outbox = ActionQueue()
-        self.part = Watches(self.outbox)
+        self.clock = LocalClock(now=0.0, utc_ahead=0)
+        self.events = EventQueue(self.outbox, self.clock, idle_connections())
+        self.part = Watches(self.outbox, self.events)
         self.submitted: list[WatchWork] = []
         self.got: dict[object, list[Change]] = defaultdict(list)
         self.errors: dict[object, str] = {}
@@ -48,6 +53,8 @@ class History:
 
     def begin(self) -> None:
         """Read the history if that is due; `finish` delivers the results."""
+        self.clock.now += 1
+        self.events.release(self.part.on_room)
         self.part.maybe_read()
         actions = self.outbox.take(None)
         self.submitted += [work for work in actions.work if isinstance(work, WatchWork)]

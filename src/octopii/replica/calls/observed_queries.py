@@ -23,6 +23,7 @@ from itertools import islice
 import xxhash
 
 from octopii.replica.apply.work import ObserveResult, ObserveWork
+from octopii.replica.calls.events import EventQueue
 from octopii.replica.calls.query_time import QueryTime
 from octopii.replica.calls.subscription import Subscription
 from octopii.replica.core.actions import ActionQueue
@@ -63,8 +64,9 @@ class Observation(Subscription):
 class ObservedQueries:
     """The queries of all subscriptions that have begun, either of the user's state machine or of the built-in store."""
 
-    def __init__(self, outbox: ActionQueue, time: QueryTime, *, for_store: bool = False) -> None:
+    def __init__(self, outbox: ActionQueue, events: EventQueue, time: QueryTime, *, for_store: bool = False) -> None:
         self._outbox = outbox
+        self._events = events
         self._time = time
         self._for_store = for_store
         self._interval = 1 / (MAX_STORE_RUNS_PER_SECOND if for_store else MAX_RUNS_PER_SECOND)
@@ -106,7 +108,7 @@ class ObservedQueries:
                     del self._queries[subscription.subject]
 
     def on_room(self, subscription: Observation) -> None:
-        """The client has acknowledged enough to get more. It may have missed a result."""
+        """The client has read or acknowledged enough to get more. It may have missed a result."""
         self._run_again(subscription.query)
 
     def _run_again(self, query: bytes) -> None:
@@ -163,7 +165,7 @@ class ObservedQueries:
         for query, found in zip(finished, result.results, strict=True):
             if is_interrupted(found):
                 for each in self._observers(query):
-                    each.send(self._outbox, found)
+                    self._events.send(each, found)
                     self.remove(each)
             elif query in self._subscriptions and not self._awaits_time(query, result, now):
                 self._send(self._subscriptions[query], limit_result(found))
@@ -204,5 +206,4 @@ class ObservedQueries:
         digest = xxhash.xxh3_128_digest(encoded) + bytes([isinstance(result, bytes)])
         for each in subscriptions:
             if each.sent != digest and each.first_run <= self._runs and each.has_room:
-                each.sent = digest
-                each.send(self._outbox, result)
+                each.sent = digest if self._events.send(each, result) else b""

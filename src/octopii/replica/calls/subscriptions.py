@@ -21,6 +21,7 @@ import msgspec
 from octopii.errors import OctopiiError, Overloaded, TooLarge
 from octopii.program import plain_size
 from octopii.replica.apply.work import ApplyResult, HistoryRead, ObserveResult, QueryWork, RestoreResult, WatchResult
+from octopii.replica.calls.events import EventQueue
 from octopii.replica.calls.observed_queries import Observation, ObservedQueries
 from octopii.replica.calls.query_time import QueryTime
 from octopii.replica.calls.reads import QueryOverdue
@@ -92,9 +93,10 @@ class Subscriptions:
         self.pending_reads: Final[dict[bytes, ReadIndexRequest]] = {}
         """The read indexes that the leader has not confirmed yet, by context."""
         self._confirmed: list[ReadIndexRequest] = []  # those that this node has not applied yet
-        self._queries = ObservedQueries(node.outbox, time)
-        self._store_queries = ObservedQueries(node.outbox, time, for_store=True)
-        self._watches = Watches(node.outbox)
+        self._events = EventQueue(node.outbox, node.clock, node.connections)
+        self._queries = ObservedQueries(node.outbox, self._events, time)
+        self._store_queries = ObservedQueries(node.outbox, self._events, time, for_store=True)
+        self._watches = Watches(node.outbox, self._events)
         self._starting: dict[Subscription, int] = {}  # in the order of arrival, which is the value
         self._arrived = 0
         self.has_new: bool = False
@@ -210,6 +212,7 @@ class Subscriptions:
         if not of_client:
             del self._lock_counts[subscription.origin]
             del self.by_client[subscription.origin]
+            self._events.discard(subscription.origin)
         self._starting.pop(subscription, None)
         self._source(subscription).remove(subscription)
         if not self.by_client:
@@ -293,12 +296,16 @@ class Subscriptions:
         self._watches.on_result(result)
 
     def run_due(self) -> None:
-        """Run the queries that are due, and read the history for watches."""
+        """Send the events that have waited, run the queries that are due, and read the history for watches."""
         now = self._node.clock.now
+        if self._events.waiting:
+            self._events.release(lambda subscription: self._source(subscription).on_room(subscription))
         self._queries.maybe_run(now)
         self._store_queries.maybe_run(now)
         self._watches.maybe_read()
         wakes = [wake for wake in (self._queries.next_run, self._store_queries.next_run) if wake is not None]
+        if self._events.waiting and now < self._events.paused_until:  # a full connection brings a turn by itself
+            wakes.append(self._events.paused_until)
         self.next_wake = min(wakes, default=None)
 
     def request_read_index(self) -> None:
@@ -343,6 +350,8 @@ class Subscriptions:
         if self._watches.has_sent(self._fresh_revision):
             self._sent_at = self._fresh_at
         age, behind = max(0.0, self._node.clock.now - self._sent_at), self._watches.not_current()
+        for origin, events in self._events.waiting.items():  # the sign overtakes these events
+            behind.setdefault(origin, []).extend({subscription.request_id for subscription, _ in events})
         for origin in self.by_client:
             if has_changed:
                 self._node.outbox.reply(origin, MemberAddresses(addresses))

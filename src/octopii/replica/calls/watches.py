@@ -5,7 +5,7 @@ Changes come from the store's history, so nothing is stored for a watch but wher
     current   It has got everything up to `_revision`, like all current ones. After new changes, the history is read
               once from there on for all of them, and only those whose keys have changed get something.
     behind    It is new, or it had no room when something changed. The history is read for it alone, from `after` on.
-    stalled   It has no room, and becomes behind when its client has acknowledged something.
+    stalled   It has no room, and becomes behind when its client has read or acknowledged something.
 
 One work item reads the history for all, so it sees one state. Whoever was read to the end is current afterwards.
 
@@ -17,6 +17,7 @@ from collections import Counter
 import msgspec
 
 from octopii.replica.apply.work import HistoryRead, WatchResult, WatchWork
+from octopii.replica.calls.events import EventQueue
 from octopii.replica.calls.subscription import Subscription
 from octopii.replica.core.actions import ActionQueue, Origin
 from octopii.store.messages import RESERVED, Change, WatchedChanges, encode
@@ -26,6 +27,10 @@ MAX_READS_PER_WORK_ITEM = 100
 
 MAX_EVENT_BYTES = 256 << 10
 """Bytes of changes after which a result ends, at the end of a transaction."""
+
+MAX_ENCODED_BYTES = 16 << 20
+"""Bytes of changes that are encoded at once for current watches; the others fall behind. The whole history has no more,
+but a change is encoded again for each of its prefixes that is watched."""
 
 READ_SECONDS = 0.005
 """Time after which a work item begins no further read."""
@@ -40,8 +45,9 @@ class WatchSubscription(Subscription):
 class Watches:
     """The watches that have begun."""
 
-    def __init__(self, outbox: ActionQueue) -> None:
+    def __init__(self, outbox: ActionQueue, events: EventQueue) -> None:
         self._outbox = outbox
+        self._events = events
         self._revision = 0
         self._newest = 0  # the store's revision, as far as this node has applied
         self._keys: dict[str, dict[WatchSubscription, None]] = {}  # current watches by key, and by prefix
@@ -63,7 +69,7 @@ class Watches:
         self._leave_index(watch)
 
     def on_room(self, watch: WatchSubscription) -> None:
-        """The client has acknowledged enough to get more."""
+        """The client has read or acknowledged enough to get more."""
         if watch in self._stalled:
             del self._stalled[watch]
             self._behind[watch] = None
@@ -122,8 +128,9 @@ class Watches:
             if found is None:  # the work item had no time for it
                 self._behind[watch] = None
                 continue
-            watch.send(self._outbox, found.result)
-            if found.revision == result.revision:
+            if not self._events.send(watch, found.result):
+                self._stalled[watch] = None
+            elif found.revision == result.revision:
                 index = self._prefixes if watch.target.is_prefix else self._keys
                 if watch.target.is_prefix and watch.target.key not in index:
                     self._prefix_lengths[len(watch.target.key)] += 1
@@ -142,12 +149,12 @@ class Watches:
                 is_hidden = length == 0 and key[0] == RESERVED
                 if length <= len(key) and key[:length] in self._prefixes and not is_hidden:
                     matching.setdefault((True, key[:length]), []).append(change)
+        encoded = 0
         for (is_prefix, key), found in matching.items():
-            data = encode(WatchedChanges(self._revision, found))
+            data = encode(WatchedChanges(self._revision, found)) if encoded < MAX_ENCODED_BYTES else b""
+            encoded += len(data)
             for watch in list((self._prefixes if is_prefix else self._keys)[key]):
-                if watch.has_room and len(data) <= MAX_EVENT_BYTES:
-                    watch.send(self._outbox, data)
-                else:
+                if not (watch.has_room and 0 < len(data) <= MAX_EVENT_BYTES and self._events.send(watch, data)):
                     self._fall_behind(watch, before)
 
     def _fall_behind(self, watch: WatchSubscription, revision: int) -> None:
