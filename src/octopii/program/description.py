@@ -60,7 +60,11 @@ class Program(msgspec.Struct, frozen=True, kw_only=True):
 
     def tries_write(self, query: bytes) -> bool:
         """Whether a query is the trial of an SQL write."""
-        return any(detect(query.removeprefix(prefix)) for prefix, detect in self.write_detectors.items())
+        # A generator would take most of the time, on the node's thread and for each query of a large batch.
+        for prefix, detect in self.write_detectors.items():  # noqa: SIM110
+            if detect(query.removeprefix(prefix)):
+                return True
+        return False
 
     def command_guard(
         self, active_version: Callable[[], int], cluster_version: Callable[[], int]
