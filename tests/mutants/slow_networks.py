@@ -98,7 +98,7 @@ def wait_two_minutes(right: Function) -> Function:
 def blame_any_disk(right: Function) -> Function:
     """A leader with a slow sync takes every other disk for a faster one."""
 
-    def wrong(meter: Any) -> list[Overtaken]:
+    def wrong(meter: Any, _catch_up_seconds: float) -> list[Overtaken]:
         is_slow = meter.unfinished()[Resource.DISK] > 2 * meter._node.config.election_timeout
         return [Overtaken(Resource.DISK, math.inf, 0.0)] if is_slow else []
 
