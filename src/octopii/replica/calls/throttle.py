@@ -9,12 +9,17 @@ A *flow* is the commands of one connection, or its queries. A flow keeps its ord
     those without a `patience_ms`       Their deadline is unknown, or their client knows that they do no harm.
     those for the built-in store        They are cheap. But a write stays behind the earlier commands of its flow.
     what another member has forwarded   That member has admitted it.
+
+Occasional clients and early deadlines may overtake older requests. The oldest requests then get as much time of the
+state machine as the overtakers have had, so a request waits at most about twice as long as it would in the log.
 """
 
 import heapq
 import math
 from collections import deque
 from collections.abc import Callable, Hashable
+from itertools import compress
+from operator import attrgetter
 from typing import Final
 
 import msgspec
@@ -60,6 +65,9 @@ OVERLOAD_MARGIN_SECONDS = 1.0
 
 MARGIN_SHARE = 0.25
 """The maximum of that margin, as a share of the timeout."""
+
+URGENT_SHARE = 0.75
+"""After this share of its timeout, a request no longer takes turns with older ones that can wait."""
 
 NOTICE_SECONDS = 0.4
 """Seconds between two `Throttled` for a flow. A node's own calls are sent again after one second at the earliest."""
@@ -128,6 +136,7 @@ class Throttle:
         self._interrupted: dict[Flow, Failure] = {}  # the flows whose client is going to send an earlier command again
         self._shedders: dict[int, Shedder] = {}  # by class of timeout
         self._backlog = 0.0
+        self._owed = 0.0  # seconds of work that have overtaken the oldest requests, less what these have had in return
         self._last_service = 0.0  # seconds from admission to results
         self._latency = 0.0  # seconds from admission to the apply thread
         self._next_refusal = math.inf
@@ -208,6 +217,8 @@ class Throttle:
         if ticket.refuse_at < self._next_refusal or not ticket.flow.waiting:
             self._next_refusal = min(self._next_refusal, ticket.refuse_at)
             self.next_wake = ticket.since
+        if not self._throttled:
+            self._owed = 0.0
         ticket.flow.waiting.append(ticket)
         self._throttled[ticket.flow] = None
         self._count(ticket, 1)
@@ -243,15 +254,26 @@ class Throttle:
     def _release(self) -> None:
         node, now = self._node, self._node.clock.now
         flows = [flow for flow in self._throttled if flow.waiting]
+        if not flows:
+            return
         is_busy = find_busy([Demand(flow.cost.seconds, flow.recent_calls * flow.cost.seconds) for flow in flows])
+        firsts = [flow.waiting[0] for flow in flows]
+        oldest = min(firsts, key=attrgetter("since"))
+        shortest = min((each.timeout for each in compress(firsts, is_busy)), default=math.inf)
+        # An import must not cause an overload. But if there is one anyway, the import keeps its turns.
+        is_urgent = not self._shedders and any(
+            each.timeout < oldest.timeout and now - each.since > URGENT_SHARE * each.timeout for each in firsts
+        )
+        repays = self._owed > 0 and not is_urgent
 
         def place(number: int) -> tuple[bool, float, int]:
-            """Occasional clients go first, and then the one whose next request has the earliest deadline."""
+            """Order by arrival while the oldest are repaid. Otherwise occasional clients go first, then deadlines."""
             flow = flows[number]
-            deadline = flow.waiting[0].refuse_at
-            if self._shedders:  # otherwise a patient client would get no turn in a lasting overload
-                deadline = min(deadline, flow.served_at + node.config.call_timeout)
-            return is_busy[number], deadline, number
+            first = flow.waiting[0]
+            if repays:
+                return False, first.since, number
+            # A patient client needs turns in this order too, because an import may have all the oldest requests.
+            return is_busy[number], min(first.refuse_at, max(first.since, flow.served_at) + shortest), number
 
         # What is admitted at once ends at once. Two halves keep the state machine busy while one is replicated.
         room = BACKLOG_SECONDS + 2 * self._latency
@@ -274,6 +296,10 @@ class Throttle:
                     self._warns_until = now + MEMORY_SECONDS / 2
                 waited = now - ticket.since
                 self._admit(ticket)
+                if repays:
+                    self._owed -= ticket.seconds
+                elif flow is not oldest.flow and not is_urgent:
+                    self._owed += ticket.seconds
                 self._serve(flow.origin, _after_wait(ticket.request, waited), ticket.principal, waited)
             if flow.waiting:
                 heapq.heappush(places, place(number))
