@@ -123,6 +123,15 @@ def test_import_gets_half_of_the_time_in_an_overload():
     assert loaded.goodput(flood + rows, 25) > 0.9
 
 
+def test_short_timeout_keeps_its_share_beside_costly_patient_calls():
+    """Shedding keeps its waiting calls younger than the last turn of each patient client."""
+    loaded = LoadedCluster()
+    short = loaded.offer(partial(loaded.write, cost=COST, timeout=2), [loaded.client()], 1.5 / COST, 20)
+    loaded.offer(partial(loaded.write, cost=0.5, timeout=60), [loaded.client(), loaded.client()], 3, 20)
+    loaded.world.run(20)
+    assert loaded.goodput(short, 20) > 0.35
+
+
 def test_patient_client_waits_no_longer_than_the_others_in_an_overload():
     """They wait for their whole timeout at most."""
     loaded = LoadedCluster()

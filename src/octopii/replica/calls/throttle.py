@@ -273,7 +273,9 @@ class Throttle:
             if repays:
                 return False, first.since, number
             # A patient client needs turns in this order too, because an import may have all the oldest requests.
-            return is_busy[number], min(first.refuse_at, max(first.since, flow.served_at) + shortest), number
+            # The pause between these turns leaves at least half of the time to the short timeouts.
+            next_turn = flow.served_at + 2 * len(flows) * first.calls * flow.cost.seconds
+            return is_busy[number], min(first.refuse_at, max(first.since, next_turn) + shortest), number
 
         # What is admitted at once ends at once. Two halves keep the state machine busy while one is replicated.
         room = BACKLOG_SECONDS + 2 * self._latency
