@@ -101,7 +101,7 @@ def own_snapshot(loaded, node):
 
 def slow_sync(loaded, node):
     node.stall_disk(True)
-    loaded.world.run(1.5)
+    loaded.world.run(1.9)
     node.stall_disk(False)
 
 
@@ -168,7 +168,7 @@ def test_node_that_catches_up_is_not_the_next_leader():
     other = loaded.cluster.followers[1]
     restart(loaded, node)
     loaded.world.run_until(lambda: node.replica.cluster.catch_up.is_done)
-    loaded.world.run(4)
+    loaded.world.run(6)
     loaded.leader.stop()
     assert loaded.cluster.wait_for_leader() is other
 
@@ -198,11 +198,11 @@ def test_node_that_falls_further_behind_is_sick(absence):
 
 def test_slow_node_that_keeps_up_is_sick_soon_after_it_has_caught_up():
     """Its waits are shorter than the time that it has lost."""
-    busy = BusyCluster(pause=1.0)
+    busy = BusyCluster(pause=0.8)
     node = busy.cluster.followers[0]
-    node.slow_apply = 0.6
+    node.slow_apply = 0.3
     partition(busy, node, 3)
-    busy.run(25)
+    busy.run(16)
     assert node.replica.availability.is_sick
 
 
