@@ -123,6 +123,15 @@ def test_import_gets_half_of_the_time_in_an_overload():
     assert loaded.goodput(flood + rows, 25) > 0.9
 
 
+def test_patient_client_keeps_its_share_beside_two_overloaded_timeouts():
+    """The calls with the middle timeout are nearly always urgent."""
+    loaded = LoadedCluster()
+    for timeout in (2, 5, 60):
+        calls = loaded.offer(partial(loaded.write, cost=COST, timeout=timeout), [loaded.client()], 1 / COST, 20)
+    loaded.world.run(20)
+    assert loaded.goodput(calls, 20) > 0.35
+
+
 def test_short_timeout_keeps_its_share_beside_costly_patient_calls():
     """Shedding keeps its waiting calls younger than the last turn of each patient client."""
     loaded = LoadedCluster()

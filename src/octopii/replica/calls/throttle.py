@@ -260,8 +260,8 @@ class Throttle:
         firsts = [flow.waiting[0] for flow in flows]
         oldest = min(firsts, key=attrgetter("since"))
         shortest = min((each.timeout for each in compress(firsts, is_busy)), default=math.inf)
-        # An import must not cause an overload. If there is one anyway, shedding keeps the waits below this share.
-        is_urgent = any(
+        # An import must not cause an overload. But if there is one anyway, the import keeps its turns.
+        is_urgent = not self._shedders and any(
             each.timeout < oldest.timeout and now - each.since > URGENT_SHARE * each.timeout for each in firsts
         )
         repays = self._owed > 0 and not is_urgent
