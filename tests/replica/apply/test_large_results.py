@@ -147,3 +147,24 @@ def test_observed_queries_are_bounded_in_bytes() -> None:
             subscriptions.handle_request(client, Observe(number, query))
         assert list(subscriptions.by_client[client]) == [0, 1, 2, 3, 5]
         subscriptions.on_client_disconnected(client)
+
+
+def test_postponed_query_with_a_long_timeout_keeps_its_turn() -> None:
+    """Its client goes on sending queries with earlier deadlines, and each work item ends after one large result."""
+    parts = Parts()
+    queries = QueryQueue(parts.node, parts.pipeline, parts.query_time, iter(range(100)))
+    queries.query("a", Query(request_id=2, consistency=Consistency.STALE, commands=[b"patient"], timeout_ns=10**12))
+    for _ in range(8):
+        ask(queries, "a", *[b"large"] * 4)
+    work = parts.outbox.take(None).work
+    ran = []
+    for _ in range(200):
+        first = work.pop(0)
+        ran.append(first.commands[0])
+        queries.on_result(QueryResult(first.token, [b"result"], None))
+        parts.clock.now += 0.005
+        if queries.pending[0] < 32:
+            ask(queries, "a", *[b"large"] * 4)
+        if actions := parts.outbox.take(None):
+            work += actions.work
+    assert b"patient" in ran

@@ -9,6 +9,7 @@ from octopii.replica.apply import queries
 from octopii.replica.apply.applier import Applier
 from octopii.replica.apply.work import ObserveResult, ObserveWork
 from octopii.replica.calls import events, watches
+from octopii.replica.calls.observed_queries import ObservedQueries
 from octopii.replica.calls.subscriptions import Subscriptions
 from octopii.sim import Simulation
 from octopii.store.built_in import BuiltInState
@@ -124,6 +125,21 @@ def test_small_events_do_not_wait():
     assert node.values("key", 19, 19) == [b"small"]
 
 
+def test_client_that_reads_has_room_beside_one_that_does_not(monkeypatch):
+    """Its events wait only for the pause. If they were refused, its watches would fall back on the history."""
+    monkeypatch.setattr(events, "MAX_WAITING_BYTES", 6 * len(LARGE))
+    node = Node()
+    node.subscribe("query", ["ann"] + ["bob"] * 8)
+    node.full.add("ann")
+    for number in range(10):
+        node.put(LARGE + b"%d" % number)
+    refusals = []
+    monkeypatch.setattr(ObservedQueries, "on_room", lambda _queries, subscription: refusals.append(subscription))
+    node.put(LARGE + b"last")
+    assert not refusals
+    assert node.values("query", "bob", 8)[-1] == LARGE + b"last"
+
+
 def test_clients_take_turns():
     """A client with one watch does not wait for all events of a client with many."""
     node = Node()
@@ -177,7 +193,7 @@ def test_waiting_events_use_limited_memory(monkeypatch, kind, begins_late):
 
 def test_a_shared_result_counts_once(monkeypatch):
     """Many watches of one value do not reach the limit, so none depends on the history."""
-    monkeypatch.setattr(events, "MAX_WAITING_BYTES", 3 * len(LARGE))
+    monkeypatch.setattr(events, "MAX_WAITING_BYTES", 3 * len(LARGE) / events.UNREAD_SHARE)
     node = Node(history_changes=1)
     node.subscribe("key", ["ann"] * 20)
     node.full.add("ann")

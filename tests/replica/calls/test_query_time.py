@@ -271,6 +271,16 @@ def test_outdated_result_waits_a_little_for_a_slow_query_of_its_work_item():
         assert sent_results(parts) == expected
 
 
+def test_result_without_the_clock_leaves_before_an_outdated_one():
+    """It may have a much shorter timeout than the query that waits for the time."""
+    parts, queries, work = begin_work(b"plain", b"now", b"slow")
+    work.seen_times[1] = work.seen_times.pop(0)
+    for seconds, expected in [(0.2, [[b"plain"]]), (MAX_WAIT_SECONDS, [[b"old"]])]:
+        parts.clock.now += seconds
+        queries.on_slow_query(work.token, [b"plain", b"old"], 2, parts.clock.now, notifies=False)
+        assert sent_results(parts) == expected
+
+
 @pytest.mark.parametrize("is_kept", [True, False])
 def test_first_result_needs_no_apply_thread_unless_it_is_too_large_to_keep(is_kept, monkeypatch):
     """A slow call may hold up that thread beyond the timeout."""

@@ -29,8 +29,11 @@ SMALL_RESULT_BYTES = 1024
 """Bytes of a result that is sent without a look at the connection, unless other events of its client wait."""
 
 MAX_WAITING_BYTES = 96 << 20
-"""Bytes of waiting events from which a client that has to read first gets no further ones. A result counts once,
-however many events share it."""
+"""Bytes of waiting events from which a client with waiting events gets no further ones. A result counts once, however
+many events share it."""
+
+UNREAD_SHARE = 0.5
+"""The share of that limit from which a client with a full connection gets none. The rest is for clients that read."""
 
 WAITING_EVENT_BYTES = 256
 """Bytes that a waiting event uses in addition to its result."""
@@ -54,11 +57,13 @@ class EventQueue:
         """Send a result now or later. If this returns False, the subscription has no room until `release` says so."""
         origin = subscription.origin
         size = result_size(result)
-        is_blocked = origin in self.waiting or (size > SMALL_RESULT_BYTES and self._connections.is_full(origin))
-        if is_blocked or self._clock.now < self.paused_until:
+        is_behind = origin in self.waiting
+        is_full = (is_behind or size > SMALL_RESULT_BYTES) and self._connections.is_full(origin)
+        if is_behind or is_full or self._clock.now < self.paused_until:
             events = self.waiting.setdefault(origin, deque())
+            limit = UNREAD_SHARE * MAX_WAITING_BYTES if is_full else MAX_WAITING_BYTES
             # An error is always accepted, because it may be the last result of its subscription.
-            if is_blocked and self._waiting_bytes > MAX_WAITING_BYTES and isinstance(result, bytes):
+            if (is_behind or is_full) and self._waiting_bytes > limit and isinstance(result, bytes):
                 subscription.is_blocked = True
                 events.append((subscription, None))
                 return False

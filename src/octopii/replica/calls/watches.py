@@ -151,10 +151,13 @@ class Watches:
                     matching.setdefault((True, key[:length]), []).append(change)
         encoded = 0
         for (is_prefix, key), found in matching.items():
-            data = encode(WatchedChanges(self._revision, found)) if encoded < MAX_ENCODED_BYTES else b""
+            may_encode = encoded < MAX_ENCODED_BYTES
+            data = encode(WatchedChanges(self._revision, found)) if may_encode else b""
             encoded += len(data)
+            fits = may_encode and len(data) <= MAX_EVENT_BYTES
             for watch in list((self._prefixes if is_prefix else self._keys)[key]):
-                if not (watch.has_room and 0 < len(data) <= MAX_EVENT_BYTES and self._events.send(watch, data)):
+                is_sent = fits and watch.has_room and self._events.send(watch, data)
+                if not is_sent:
                     self._fall_behind(watch, before)
 
     def _fall_behind(self, watch: WatchSubscription, revision: int) -> None:
