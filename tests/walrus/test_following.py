@@ -105,6 +105,21 @@ def test_following_a_topic_whose_entries_are_trimmed(log: Walrus) -> None:
     assert looks == [False, True]
 
 
+def test_follower_notices_a_truncation_just_before_it_sleeps(log: Walrus) -> None:
+    """It would otherwise wait for an offset beyond the new entry."""
+    log.extend("t", [b"0", b"1"])
+
+    def watch(*args: Any, **kwargs: Any) -> bool:
+        del log.core.watch
+        producer = threading.Thread(target=log.replace_from, args=("t", 0, [b"new"]))
+        producer.start()
+        producer.join()
+        return log.core.watch(*args, **kwargs)
+
+    log.core.watch = watch  # type: ignore[method-assign]
+    assert next(iter(log.follow("t", 2))).data == b"new"
+
+
 def test_following_in_asyncio(log: Walrus) -> None:
     """The same object works in `async for`, with a producer on another thread."""
 

@@ -53,9 +53,9 @@ class Reader:
             anext(self._entries).send(None)
         return stop.value.value
 
-    def _wait(self, log, topic, *, offset):
+    def _wait(self, log, topic, *, position):
         woken = []
-        while not log.watch(topic, lambda: woken.append(True), offset=offset):
+        while not follower._watch(log, topic, lambda: woken.append(True), position, "default"):
             while not woken:
                 if not self.meanwhile:
                     raise Asleep

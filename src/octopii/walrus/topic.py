@@ -34,9 +34,9 @@ class FollowerPosition:
         self.reached: int = sys.maxsize if start is None else start
         """The same offset before it moved back. Only a trim beyond it is an error."""
 
-    def next_offset(self, topic: "Topic") -> int:
-        """Return the offset of the entry to read next."""
-        return max(self.offset, min(topic.trim_offset, self.reached))
+    def next_offset(self, first_offset: int) -> int:
+        """Return the offset of the entry to read next, in a topic that begins at `first_offset`."""
+        return max(self.offset, min(first_offset, self.reached))
 
 
 class BlockHandle(NamedTuple):
