@@ -4,7 +4,7 @@ import pytest
 
 from octopii.sql.engine import budget
 from octopii.sql.flags import encode_flags
-from octopii.sql.messages import Execute, Failure, NeedsTry, Result, Statement, decode_reply, encode
+from octopii.sql.messages import Execute, NeedsTry, Result, Statement, decode_reply, encode
 from tests.sql.differential.members import apply, create_member
 from tests.sql.long_queries import numbers
 
@@ -255,18 +255,11 @@ def test_write_of_a_parent_has_no_budget_without_a_scan(monkeypatch, schema, sql
 
 
 @pytest.mark.parametrize(
-    ("sql", "reply"),
-    [
-        ("DELETE FROM customer WHERE id = ?", NeedsTry),
-        ("INSERT OR REPLACE INTO customer (id) VALUES (?)", NeedsTry),
-        ("UPDATE customer SET note = 1 WHERE id = ?", Result),
-        (UPSERT.format("?", "note = 1"), Result),
-        ("DELETE FROM customer WHERE missing = ?", Failure),
-    ],
+    "sql", ["DELETE FROM customer WHERE id = ?", "INSERT OR REPLACE INTO customer (id) VALUES (?)"]
 )
-def test_executemany_of_a_parent_needs_a_trial_only_for_a_scan(sql, reply):
-    """With a deferred key, the plan of each INSERT has a scan, which does not run."""
-    assert type(execute(customers(CUSTOMER, DEFERRED), sql, MANY)) is reply
+def test_long_executemany_of_a_parent_needs_no_trial(sql, low_limit):
+    """Its plan has a scan, but only a count of its steps could tell whether that is costly."""
+    assert isinstance(execute(customers(CUSTOMER, DEFERRED), sql, MANY), Result)
 
 
 def test_scan_of_a_child_table_has_no_budget_in_version_7(low_limit):

@@ -43,8 +43,8 @@ MAX_PARAMETER_SETS = 200
 
 REPLAY_ADVICE = (
     "if the package apsw has changed, first go back to the earlier apsw, and upgrade it only after a clean stop: the "
-    "log has SQL writes with a budget of steps, which each version counts differently, so --accept-replay can lose "
-    "such writes or apply them twice"
+    "log has SQL writes that may have a budget of steps, which each version counts differently, so --accept-replay can "
+    "lose such writes or apply them twice"
 )
 
 
@@ -53,7 +53,10 @@ class OverBudget(Exception):
 
 
 class Budget:
-    """What one run of a statement has spent. `scans_child` is `Database._scans_child`, which takes milliseconds."""
+    """What one run of a statement has spent. `scans_child` is `Database._scans_child`, which takes milliseconds.
+
+    `is_wide` turns on all rules of `WIDE_BUDGET_VERSION`, also that for foreign keys.
+    """
 
     def __init__(
         self,
@@ -91,16 +94,16 @@ class Budget:
 
     @cached_property
     def _applies_to_foreign_key(self) -> bool:
-        # The plan of an INSERT can have a scan that runs only while a key is violated. That is no reason for a trial
-        # of each bulk load, whose steps cannot be counted.
-        is_insert = first_word(self._statement.text) == "insert" and "replace" not in self._words
-        is_bulk_load = is_insert and len(self._statement.parameters) > MAX_PARAMETER_SETS
-        return self._is_wide and not is_bulk_load and self._scans_child(self._statement)
+        # The steps of a longer `executemany` cannot be counted. Its plan alone is no reason for a trial, because the
+        # child table may be empty, or the scan may run only while a deferred key is violated.
+        is_countable = len(self._statement.parameters) <= MAX_PARAMETER_SETS
+        return self._is_wide and is_countable and self._scans_child(self._statement)
 
     @cached_property
     def _may_grow(self) -> bool:
         # Members differ in what they have compiled. But only an exact count undoes a write, and its new connection has
-        # compiled nothing else. The words spare most writes that second run.
+        # compiled nothing else. A connection that has the statement cached has compiled it too, so a first run is never
+        # more lenient than that count. The words spare most writes the second run.
         return self._state.has_compiled_growth and (
             "with" in self._words or self._mentions(self._state.indirect_tables)
         )
@@ -116,8 +119,6 @@ class Budget:
         has_many_rows = len(self._statement.parameters) > MAX_PARAMETER_SETS
         # A full-text table compiles its view within a statement's steps, and only once for each connection.
         if (builds_json or may_recurse or self._state.has_indexed_view or has_many_rows) and self._applies:
-            raise OverBudget
-        if has_many_rows and self._applies_to_foreign_key:
             raise OverBudget
 
     def on_steps(self, call_steps: int, row_bytes: int) -> bool:
