@@ -61,6 +61,13 @@ def two_partitions(loaded, node):
     partition(loaded, node, 2)
 
 
+def partition_and_blip(loaded, node):
+    """For a moment, the node does not know how far the others are."""
+    partition(loaded, node)
+    loaded.world.run(3)
+    partition(loaded, node, 0.5)
+
+
 def stalled_link(loaded, node):
     loaded.world.network.stall(loaded.leader.id, node.id, 2.5)
     loaded.world.run(2.5)
@@ -116,6 +123,7 @@ ABSENCES = [
     partition,
     cut_from_leader,
     two_partitions,
+    partition_and_blip,
     stalled_link,
     freeze,
     frozen_leader,
@@ -204,6 +212,21 @@ def test_slow_node_that_keeps_up_is_sick_soon_after_it_has_caught_up():
     partition(busy, node, 3)
     busy.run(16)
     assert node.replica.availability.is_sick
+
+
+def test_slow_node_is_sick_although_its_disk_stalls_now_and_then():
+    """Each stall is lost time, but the node catches up in between."""
+    loaded = LoadedCluster()
+    loaded.offer(partial(loaded.write, cost=0.001), [loaded.client()], 1, 60)
+    node = loaded.cluster.followers[0]
+    node.slow_apply = 0.35
+    sick = watch_sickness(loaded)
+    for _ in range(4):
+        node.stall_disk(True)
+        loaded.world.run(1.3)
+        node.stall_disk(False)
+        loaded.world.run(5.7)
+    assert sick == {node.id}
 
 
 def test_node_that_gets_stuck_in_its_replay_is_sick_after_a_minute():
