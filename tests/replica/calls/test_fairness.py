@@ -66,6 +66,7 @@ MIXES = {
     "impatient batches": [Program(2, batch=5), Program(8, (60,))],
     "cheap patient calls": [Program(2, cost=0.7), Program(10, (60,), cost=0.02)],
     "costly patient calls": [Program(8, cost=0.05), Program(2, (60,), cost=0.5)],
+    "a timeout of a second beside costly calls": [Program(3, (1,), cost=0.05), Program(2, (60,), cost=0.3)],
     "costly calls beside a crowd of cheap ones": [*[Program(1, cost=0.03)] * 20, Program(1, cost=1.0)],
 }
 

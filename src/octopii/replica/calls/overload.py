@@ -1,4 +1,4 @@
-"""The decisions of `Throttle`: which call is next, and which calls are refused. They depend only on their arguments.
+"""The decisions of `Throttle`: who is busy, and which calls are refused. They depend only on their arguments.
 
 No forecast can tell a burst from the beginning of an overload. So nothing is refused until a call has waited for nearly
 all of its timeout. That proves an overload, and from then on a `Shedder` keeps the queue short.

@@ -12,6 +12,7 @@ A *flow* is the commands of one connection, or its queries. A flow keeps its ord
 
 Occasional clients and early deadlines may overtake older requests. The oldest requests then get as much time of the
 state machine as the overtakers have had, so a request waits at most about twice as long as it would in the log.
+Only an *urgent* request overtakes without that return, because it would otherwise miss its deadline.
 """
 
 import heapq
@@ -66,8 +67,8 @@ OVERLOAD_MARGIN_SECONDS = 1.0
 MARGIN_SHARE = 0.25
 """The maximum of that margin, as a share of the timeout."""
 
-URGENT_SHARE = 0.75
-"""After this share of its timeout, a request no longer takes turns with older ones that can wait."""
+URGENT_SHARE = 0.5
+"""A request no longer takes turns with an older one that can wait, if that would use up this share of its timeout."""
 
 NOTICE_SECONDS = 0.4
 """Seconds between two `Throttled` for a flow. A node's own calls are sent again after one second at the earliest."""
@@ -261,8 +262,9 @@ class Throttle:
         oldest = min(firsts, key=attrgetter("since"))
         shortest = min((each.timeout for each in compress(firsts, is_busy)), default=math.inf)
         # An import must not cause an overload. But if there is one anyway, the import keeps its turns.
+        after_oldest = now + oldest.calls * oldest.flow.cost.seconds
         is_urgent = not self._shedders and any(
-            each.timeout < oldest.timeout and now - each.since > URGENT_SHARE * each.timeout for each in firsts
+            each.timeout < oldest.timeout and after_oldest - each.since > URGENT_SHARE * each.timeout for each in firsts
         )
         repays = self._owed > 0 and not is_urgent
 
