@@ -404,8 +404,8 @@ def compact_by_oneself(right: Function) -> Function:
 def read_before_the_index(right: Function) -> Function:
     """A confirmed read does not wait for the entries that it must see."""
 
-    def wrong(reads: Any, _index: int) -> None:
-        right(reads, 1 << 60)
+    def wrong(reads: Any, _index: int, awaits_version: bool = False) -> None:
+        right(reads, 1 << 60, awaits_version)
 
     return wrong
 

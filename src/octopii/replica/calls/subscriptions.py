@@ -295,12 +295,15 @@ class Subscriptions:
         self.end_refused()
         self._watches.on_result(result)
 
-    def run_due(self) -> None:
+    def run_due(self, awaits_version: bool = False) -> None:
         """Send the events that have waited, run the queries that are due, and read the history for watches."""
         now = self._node.clock.now
         if self._events.waiting:
             self._events.release(lambda subscription: self._source(subscription).on_room(subscription))
-        self._queries.maybe_run(now)
+        if awaits_version:  # a new cluster would run the user's queries by the rules of version 1
+            self._queries.next_run = None
+        else:
+            self._queries.maybe_run(now)
         self._store_queries.maybe_run(now)
         self._watches.maybe_read()
         wakes = [wake for wake in (self._queries.next_run, self._store_queries.next_run) if wake is not None]

@@ -193,6 +193,7 @@ class ClusterUpgrades(UpgradeCoordinator):
     Both change what ordinary commands do, and no caller asks for them. So the leader puts the activation before the
     commands that are queued, and after a start it holds them briefly for members that have not reported yet.
     After that time, only a new cluster activates without them: it has no earlier program to go back to.
+    Until its first activation, each member of a new cluster also holds the queries of the user's state machine.
     """
 
     _subject = "Octopii's formats"
@@ -223,6 +224,19 @@ class ClusterUpgrades(UpgradeCoordinator):
     def next_version(self) -> int:
         """The version that is active by the end of the entry that this leader proposes next."""
         return max(self.active_version, self._proposed)
+
+    def holds_reads(self) -> bool:
+        """Whether this is a new cluster that is about to leave version 1, by whose rules many queries would fail."""
+        node = self._node
+        return (
+            self.active_version == 1
+            and self._is_new
+            and node.directory.snapshots.newest is None  # a restored cluster serves as its backup did
+            and node.config.node_id in node.directory.membership.members.by_id  # otherwise it may join an old cluster
+            and bool(node.leadership.leader)
+            and node.availability.write_refusal is None
+            and self._possible_version() > 1
+        )
 
     def on_member_status(self, peer: int, status: MemberStatus) -> None:
         """A peer has reported what its program supports."""
@@ -286,10 +300,16 @@ class ClusterUpgrades(UpgradeCoordinator):
     def _others(self) -> set[int]:
         return self._node.directory.membership.members.by_id.keys() - {self._node.config.node_id}
 
+    def _known_programs(self) -> list[tuple[int, bytes]]:
+        return [self._programs[peer] for peer in self._others & self._programs.keys()]
+
+    def _possible_version(self) -> int:
+        return min([self.own_version, *(version for version, _ in self._known_programs())])
+
     def _possible_activation(self) -> ActivateClusterVersion | None:
         """Return what remains to be activated, if the members that have never reported run the same program."""
-        programs = [self._programs[peer] for peer in self._others & self._programs.keys()]
-        version = min([self.own_version, *(version for version, _ in programs)])
+        programs = self._known_programs()
+        version = self._possible_version()
         all_declare = version >= TRANSACTIONS_VERSION and all(each == self.declared_hash for _, each in programs)
         classes = self.pending if all_declare else ()
         is_proposed = self._proposed and self._proposed_classes
