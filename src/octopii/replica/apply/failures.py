@@ -1,7 +1,7 @@
 """The reasons for which the apply thread stops its replica."""
 
 from octopii.errors import CommandError
-from octopii.program import is_failed_check, is_own_os_error
+from octopii.program import is_failed_check, is_refusal
 from octopii.replica.apply.state_machine_errors import exception_text
 from octopii.replica.apply.work import FailureCause, LocalFailure
 from octopii.state_machine import StateMachine, unwrap
@@ -10,10 +10,10 @@ from octopii.state_machine import StateMachine, unwrap
 def local_failure(index: int, error: BaseException, skip_entries: frozenset[int]) -> LocalFailure:
     """Return why a replica stops at an error for which `is_local_error` holds."""
     reason = f"{type(error).__name__}: {exception_text(error)}"
-    if is_own_os_error(error):
+    if is_refusal(error):
         reason += (
-            " (an OSError that a command raises itself is a result only where transactional=True is in effect; in "
-            "other classes, raise CommandError)"
+            " (such an OSError is a result only where transactional=True is in effect; in other classes, check the "
+            "input or catch the error, and raise CommandError)"
         )
     return LocalFailure(index, reason, skip_entries=skip_entries, exception=type(error).__name__)
 
