@@ -90,7 +90,7 @@ def run_pytest(directory: Path, *arguments: str, **variables: str) -> str:
     ran = subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, check=False)
     assert ran.returncode == 0, ran.stdout + ran.stderr
     assert "Warning: " not in log.read_text()  # Octopii logs most of its warnings instead of raising them
-    return ran.stdout
+    return ran.stdout + ran.stderr
 
 
 def example(page: str, words: str) -> str:
@@ -145,7 +145,7 @@ def test_without_one(): ...
 
 
 @pytest.mark.parametrize(("arguments", "count"), [([], 1), (["-pxdist", "-n1"], 1), (["-k", "without"], 0)])
-def test_the_summary_names_the_other_cluster(tmp_path: Path, arguments: list[str], count: int) -> None:
+def test_the_terminal_names_the_other_cluster(tmp_path: Path, arguments: list[str], count: int) -> None:
     """It does so once, even if the tests remove the variable: a client that was created at import has read it."""
     (tmp_path / "test_it.py").write_text(REMOVES_THE_VARIABLE)
     (other,) = free_addresses(1)

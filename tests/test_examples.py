@@ -130,13 +130,10 @@ def test_the_tutorial_can_be_typed(tmp_path: Path) -> None:
             assert seller.stdout.read().endswith("\n20 seats belong to bob\n")
 
 
-def test_the_parts_of_web_applications_work(
-    octopii_cluster: Callable[..., LocalCluster], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_parts_of_web_applications_work(octopii_cluster: Callable[..., LocalCluster]) -> None:
     """The WSGI application of one page sees a flag, and the lifespan of another runs its job."""
     cluster = octopii_cluster(nodes=1)
     cluster.client.kv.put("flags/new-shop", "on")
-    monkeypatch.setenv("OCTOPII_CLUSTER", cluster.addresses[1])
     names: dict[str, Any] = {}
     exec(blocks("docs/index.md", "py")[0], names)
     with names["client"](), names["flags"]():

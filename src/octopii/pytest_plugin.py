@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 import pytest
 
+from octopii.base.advice import DEV_CLUSTER, TEST_CLUSTER
 from octopii.compat.names import add_old_names
 
 if TYPE_CHECKING:
@@ -52,18 +53,33 @@ _PARSER = pytest.StashKey[pytest.Parser]()
 _CLUSTER_AT_IMPORT = pytest.StashKey[str]()
 """OCTOPII_CLUSTER as the test modules saw it. A client that they have created keeps it, whatever a test sets later."""
 
-_OTHER_CLUSTER = "OCTOPII_CLUSTER"
-"""Names the section of a test's report that has the variable's value. Reports also arrive under xdist."""
+_VARIABLE = "OCTOPII_CLUSTER"
+"""Also names the section of a test's report that has the variable's value. Reports also arrive under xdist."""
+
+_REPLACEABLE = pytest.StashKey[list[str]]()
+"""The values of the variable that give way to a test's cluster: the empty one, and the one that pytest inherited."""
+
+_WARNED_OF = pytest.StashKey[str]()
+"""The value that the terminal has shown before the first test."""
+
+_EARLIER_VALUES = pytest.StashKey[dict[tuple[str, str], str | None]]()
+"""For the name and value of each variable that was set for a cluster that has ended: what the variable was before."""
 
 
 def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginManager) -> None:
-    """Add the command line options."""
-    cast(pytest.Config, pluginmanager.get_plugin("pytestconfig")).stash[_PARSER] = parser
+    """Add the command line options, and note the inherited cluster before a conftest.py can name another one."""
+    stash = cast(pytest.Config, pluginmanager.get_plugin("pytestconfig")).stash
+    stash[_PARSER] = parser
+    stash[_EARLIER_VALUES] = {}
     group = parser.getgroup("octopii", "simulated clusters of octopii")
     group.addoption("--octopii-seeds", type=int, default=None, help="seeds of each simulation; also --sim-seeds")
     group.addoption("--octopii-seed", type=int, default=None, help="run only this seed; also --sim-seed")
+    inherited = os.environ.get(_VARIABLE, "")
+    is_under_dev = inherited == os.environ.get(DEV_CLUSTER)
     if any(name.endswith("conftest.py") for name, _ in pluginmanager.list_name_plugin()):
         _add_short_options(parser, _SHORT_OPTIONS)  # named in `pytest_plugins`, which is too late for the next hook
+        inherited = ""  # that conftest.py may have set the value
+    stash[_REPLACEABLE] = [] if is_under_dev else ["", inherited]
 
 
 def _add_short_options(parser: pytest.Parser, names: Iterable[str]) -> None:
@@ -102,6 +118,8 @@ def pytest_plugin_registered(plugin: object, manager: pytest.PytestPluginManager
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
     """Offer the values of the options under the short names too."""
+    if hasattr(config, "workerinput"):
+        config.stash[_REPLACEABLE] = config.workerinput.get(__name__, config.stash[_REPLACEABLE])
     free = {name: config.getoption(own) for name, own in _SHORT_NAMES.items() if not hasattr(config.option, name)}
     vars(config.option).update(free)
     taken = config.stash[_TAKEN_NAMES] = list(free)
@@ -118,19 +136,56 @@ def pytest_configure(config: pytest.Config) -> None:
     parser.processoption = give_way  # type: ignore[method-assign]
 
 
+@pytest.hookimpl(optionalhook=True)
+def pytest_configure_node(node: Any) -> None:
+    """Tell a worker of xdist what pytest inherited, because the worker also inherits what a conftest.py has set."""
+    node.workerinput[__name__] = node.config.stash[_REPLACEABLE]
+
+
+@pytest.hookimpl(tryfirst=True)  # xdist starts the tests as soon as its own hook has run
 def pytest_collection_finish(session: pytest.Session) -> None:
-    """Remember the cluster that clients of the imported modules use."""
-    session.config.stash[_CLUSTER_AT_IMPORT] = os.environ.get("OCTOPII_CLUSTER", "")
+    """Warn of the cluster that clients of the imported modules use. A Python warning could fail the tests."""
+    config = session.config
+    other = config.stash[_CLUSTER_AT_IMPORT] = os.environ.get(_VARIABLE, "")
+    is_used = any("octopii_cluster" in getattr(item, "fixturenames", ()) for item in session.items)
+    if not (other and is_used and config.stash[_REPLACEABLE]) or config.option.collectonly:
+        return
+
+    config.stash[_WARNED_OF] = other
+    line = f"warning: {_VARIABLE} names another cluster, {other}. A client without addresses calls that cluster "
+    if other in config.stash[_REPLACEABLE]:
+        line += "if it is created before octopii_cluster has started one, as at import. To be safe, unset the variable."
+    else:
+        line += "even in a test with octopii_cluster, which keeps a value that a conftest.py or a module may have set."
+    if hasattr(config, "workerinput"):
+        # Under xdist, only the workers collect, and only their stderr reaches the terminal.
+        if config.workerinput["workerid"] == "gw0":
+            sys.stderr.write(f"\n{line}\n")
+    elif terminal := config.pluginmanager.get_plugin("terminalreporter"):
+        terminal.write_line(line, yellow=True)
+
+
+def pytest_fixture_post_finalizer(request: pytest.FixtureRequest) -> None:
+    """Remove clusters that have ended from the environment, and leave any other value to the fixture that has set it.
+
+    This follows every fixture, because one that outlives the cluster, such as `monkeypatch`, may put its value back.
+    """
+    earlier_values = request.config.stash[_EARLIER_VALUES]
+    for name in (_VARIABLE, TEST_CLUSTER):
+        if (name, os.environ.get(name)) in earlier_values:
+            earlier = earlier_values[name, os.environ.pop(name)]
+            if earlier is not None:
+                os.environ[name] = earlier
 
 
 def pytest_terminal_summary(terminalreporter: Any) -> None:
-    """Warn if tests with a cluster of their own may have reached another one. A Python warning could fail them."""
+    """Warn of another cluster that the collection could not show, for example because a fixture has named it."""
     reports = itertools.chain.from_iterable(terminalreporter.stats.values())
     sections = (section for report in reports for section in getattr(report, "sections", ()))
-    for addresses in sorted({text for title, text in sections if _OTHER_CLUSTER in title}):
+    for addresses in sorted({text for title, text in sections if _VARIABLE in title}):
         terminalreporter.write_line(
             f"warning: tests have used octopii_cluster while OCTOPII_CLUSTER named another cluster, {addresses}. "
-            "A client without addresses may have written to that cluster. Unset the variable before you run pytest.",
+            "A client without addresses may have written to that cluster.",
             yellow=True,
         )
 
@@ -193,21 +248,37 @@ def octopii_cluster(tmp_path: Path, request: pytest.FixtureRequest) -> "Iterator
     """Starts clusters of real nodes: `octopii_cluster(MyStateMachine, nodes=3)`. They end with the test.
 
     Keys and locks need no state machine. Further arguments are settings of `Config` for all nodes.
+    Clients without addresses call the test's first cluster, unless the tests themselves set OCTOPII_CLUSTER.
     """
     from octopii.testing.cluster import LocalCluster
 
-    if other := request.config.stash.get(_CLUSTER_AT_IMPORT, "") or os.environ.get("OCTOPII_CLUSTER"):
-        request.node.add_report_section("setup", _OTHER_CLUSTER, other)
+    stash = request.config.stash
+    other = stash.get(_CLUSTER_AT_IMPORT, "") or os.environ.get(_VARIABLE)
+    if other and other != stash.get(_WARNED_OF, None):
+        request.node.add_report_section("setup", _VARIABLE, other)
     numbers = itertools.count(1)
+    has_cluster = False
+    replaced: dict[tuple[str, str], str | None] = {}
     with contextlib.ExitStack() as clusters:
 
         def start(
             state_machine: "Callable[[], StateMachine] | None" = None, nodes: int = 3, **settings: Any
         ) -> LocalCluster:
+            nonlocal has_cluster
             directory = tmp_path / f"cluster-{next(numbers)}"
-            return clusters.enter_context(LocalCluster(state_machine, nodes=nodes, directory=directory, **settings))
+            cluster = clusters.enter_context(LocalCluster(state_machine, nodes=nodes, directory=directory, **settings))
+            if not has_cluster and os.environ.get(_VARIABLE, "") in stash[_REPLACEABLE]:
+                # Clients ignore the space. It tells this value from the same addresses if a test sets them itself.
+                value = ",".join(cluster.addresses.values()) + " "
+                for name in [_VARIABLE] if settings.get("tls_ca_file") else [_VARIABLE, TEST_CLUSTER]:
+                    stash[_EARLIER_VALUES].pop((name, value), None)  # an earlier cluster may have had the same ports
+                    replaced[name, value] = os.environ.get(name)
+                    os.environ[name] = value
+            has_cluster = True
+            return cluster
 
         yield start
+        stash[_EARLIER_VALUES].update(replaced)
 
 
 add_old_names(__name__)

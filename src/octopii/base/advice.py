@@ -1,10 +1,16 @@
-"""Advice that several parts give in the same words, and what `octopii dev` and its node tell each other."""
+"""Advice that several parts give in the same words, and what Octopii's processes tell each other."""
 
 import enum
 from typing import Final
 
 DEV_VARIABLE: Final = "_OCTOPII_DEV"
 """`octopii dev` sets this environment variable for its node, and for no other process. It is not a setting."""
+
+DEV_CLUSTER: Final = "_OCTOPII_DEV_CLUSTER"
+"""`octopii dev` repeats its value of OCTOPII_CLUSTER in this variable, so that a pytest below it keeps the value."""
+
+TEST_CLUSTER: Final = "_OCTOPII_TEST_CLUSTER"
+"""The fixture `octopii_cluster` repeats its value of OCTOPII_CLUSTER in this variable, if its cluster has no TLS."""
 
 CORRECT_AND_SAVE: Final = "correct the code and save it, and octopii dev restarts the node"
 """What the node of `octopii dev` advises if a command halts it, or does not return."""

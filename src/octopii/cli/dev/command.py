@@ -13,6 +13,7 @@ from typing import Annotated
 
 import typer
 
+from octopii.base.advice import DEV_CLUSTER
 from octopii.base.network import parse_address
 from octopii.cli.common import DEFAULT_CLUSTER, DEFAULT_MACHINE, fail, one_line_errors
 from octopii.cli.dev.directory import NAME, DevDirectory
@@ -75,7 +76,7 @@ def dev(
                 node=["serve", "--initial-leader", *(f"--{name}={value}" for name, value in options.items())],
                 worker=["worker", f"--grace={WORKER_GRACE}", "--", *worker] if worker else [],
                 application=command or [],
-                environment=environment | {"OCTOPII_CLUSTER": bind},
+                environment=environment | {"OCTOPII_CLUSTER": bind, DEV_CLUSTER: bind},
                 directory=directory,
                 notices=notices,
             )

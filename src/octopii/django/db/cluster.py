@@ -9,6 +9,7 @@ from typing import Any, Final
 from django.core.exceptions import ImproperlyConfigured
 
 from octopii import BlockingClient, ConfigError
+from octopii.base.advice import TEST_CLUSTER
 from octopii.django.db.part_client import PartClient
 
 TLS_OPTIONS: Final = {
@@ -72,7 +73,8 @@ def _create_client(settings: Mapping[str, Any]) -> BlockingClient:
 
 
 def _key(settings: Mapping[str, Any]) -> str:
-    return repr((settings["NAME"], _tls(settings)))
+    # Each cluster of the fixture `octopii_cluster` needs its own client.
+    return repr((settings["NAME"] or os.environ.get(TEST_CLUSTER), _tls(settings)))
 
 
 def _tls(settings: Mapping[str, Any]) -> dict[str, Any]:
