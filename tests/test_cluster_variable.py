@@ -285,6 +285,7 @@ def test_it(monkeypatch, octopii_cluster, request, number):
     monkeypatch.setattr("octopii.testing.cluster.ReservedAddresses", lambda count: reserved)
     octopii_cluster(nodes=1)
     request.getfixturevalue("checks_at_its_end")
+    request.getfixturevalue("capsys")  # it ends first, and the plugin then looks for clusters that have ended
 
 @pytest.fixture
 def checks_at_its_end():
