@@ -61,13 +61,14 @@ groups:
           summary: Calls arrive faster than the state machine runs them, so they wait or are refused.
           action: Send fewer calls, or make them cheaper. See "Above the capacity" in docs/capacity.md.
       - alert: OctopiiWarning
-        # Other rules cover the warnings that this one leaves out.
+        # Other rules cover the warnings that this one leaves out. `client-certificate` ends when its client leaves,
+        # so the delay also keeps a short command from raising the alert.
         expr: octopii_warning{warning!~"sick|overloaded|disks|memory|store|jobs|limit-.*"} == 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} reports a problem: {{ $labels.warning }}."
-          action: Run `octopii status`; the warning has the remedy.
+          action: Run `octopii status`; the warning has the remedy. For `client-certificate`, it lists the clients and their hosts.
       - alert: OctopiiArchiveBehind
         # A new leader counts from 0.
         expr: max by (job) (max_over_time(octopii_archive_age_seconds[3m])) > 60

@@ -234,7 +234,8 @@ def test_a_limit_and_a_refusal_each_raise_one_alert(tmp_path: Path) -> None:
 
     nearly = [case(81, warning, "OctopiiLimitNearlyReached") for warning in ("store", "limit-memory")]
     refusals = [case(80, "memory", "OctopiiRefusesWrites"), case(80, "overloaded", "OctopiiOverloaded")]
-    check_rules(tmp_path, [*nearly, *refusals, case(80, "disk", "OctopiiWarning")])
+    general = [case(80, warning, "OctopiiWarning") for warning in ("disk", "client-certificate")]
+    check_rules(tmp_path, [*nearly, *refusals, *general])
 
 
 def check_rules(directory: Path, cases: list[dict[str, object]]) -> None:

@@ -25,7 +25,8 @@ from cryptography.hazmat.primitives.serialization import (
 from octopii import Config, ConfigError
 from octopii.net import inspection, pem, tls
 from octopii.net.inspection import find_fault
-from octopii.node.certificate import SECONDS_PER_DAY, NodeTls, server_context
+from octopii.net.tls import SECONDS_PER_DAY
+from octopii.node.certificate import NodeTls, server_context
 from octopii.wire.access import CertificateFields, NameMapping
 from tests.node.authorities import CLIENT, MAPPING, NODES, ODD_NAMES, ROOT, SERVER, TEAM, Issued, authority, mount
 

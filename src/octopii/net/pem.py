@@ -13,6 +13,7 @@ import ssl
 import tempfile
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
+from datetime import datetime
 from typing import NamedTuple
 
 MAX_FILE_BYTES = 16 << 20
@@ -22,6 +23,8 @@ _BEGIN = "-----BEGIN "
 # Python 3.11.2 needs `(?!)`, which never matches, to give back the `-` of the END line.
 _BLOCK = re.compile(r"-----BEGIN ([A-Z0-9 #]+)-----((?:[^-]++|-(?!----)|(?!))*+)-----END \1-----")
 _LINE_CHARACTERS = 64
+# A UTCTime or a GeneralizedTime in DER, in the only forms that RFC 5280 allows.
+_TIME = re.compile(rb"(?:\x17\x0d|\x18\x0f)(\d{12,14})Z")
 
 
 class Block(NamedTuple):
@@ -116,6 +119,21 @@ def parse(data: bytes) -> list[Block]:
         ]
     except ValueError:
         raise ValueError("the text between BEGIN and END is not Base64; copy the file again") from None
+
+
+def read_lifetime(certificate: bytes) -> list[int]:
+    """Return the start and the end of a certificate (DER), in seconds since 1970. Raises `ValueError`.
+
+    They are its first two times. `ssl` tells only those of a peer, and `cryptography` would slow every client's start.
+    """
+    start, end, *_ = _TIME.findall(certificate)
+    return [_decode_time(start.decode()), _decode_time(end.decode())]
+
+
+def _decode_time(digits: str) -> int:
+    if len(digits) == 12:  # a year with two digits is one of 1950 to 2049
+        digits = ("19" if digits >= "50" else "20") + digits
+    return int(datetime.fromisoformat(f"{digits[:8]}T{digits[8:]}Z").timestamp())
 
 
 def _decode_base64(text: str) -> bytes:

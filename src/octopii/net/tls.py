@@ -6,7 +6,7 @@ TLS checks that a trusted authority has issued a certificate: any in the CA file
 The CA file may also contain the authority's revocation list (RFC 5280): whoever trusts the authority then knows which
 certificates no longer count. All files are read again when they have changed.
 
-`cryptography` is slow to import, so `inspection.py` is loaded only by nodes, after a change, and to explain an error.
+`cryptography` is slow to import, so `inspection.py` is loaded only by nodes, and to explain an error.
 """
 
 import math
@@ -35,6 +35,36 @@ delay doubles each time."""
 
 MAX_CHAIN_CERTIFICATES = 16
 """Certificates of a file among which the one for the key is searched. Real chains have up to five."""
+
+CERTIFICATE_CHECK_SECONDS = 5.0
+"""Seconds between two checks of the TLS files, and on a node also of the certificates of open connections."""
+
+SECONDS_PER_DAY = 86_400
+
+EXPIRY_WARNING_DAYS = 30
+"""Days before the end of a certificate from which its holder warns, unless `EXPIRY_WARNING_SHARE` is shorter."""
+
+EXPIRY_WARNING_SHARE = 0.1
+"""Part of a certificate's lifetime in which its holder warns. cert-manager renews when a third is left."""
+
+RENEWAL_ADVICE: Final = (
+    "renew it, for example with octopii certs renew, and replace the client's file; no restart is needed"
+)
+
+
+def warning_time(start: float, end: float) -> float:
+    """Return from when the renewal of something with this lifetime is overdue. All are seconds since 1970."""
+    return end - min(EXPIRY_WARNING_DAYS * SECONDS_PER_DAY, EXPIRY_WARNING_SHARE * (end - start))
+
+
+def describe_rest(seconds: float) -> str:
+    """Return when something with this much time left expires, as the end of a sentence."""
+    if seconds <= 0:
+        return "has expired"
+    for unit, length in (("days", SECONDS_PER_DAY), ("hours", 3600), ("minutes", 60)):
+        if seconds >= 2 * length:
+            return f"expires in {seconds / length:.0f} {unit}"
+    return "expires within 2 minutes"
 
 
 class TlsFiles(msgspec.Struct, frozen=True):
@@ -205,9 +235,21 @@ class TlsContext:
                 self.problem = f"{error}; the earlier files remain in use"
                 self._retry_at = time.monotonic() + self._retry_delay
             else:
-                revoked = _read_revoked(context)
-                self._context, self._revoked, self.problem, self._retry_at = context, revoked, "", math.inf
+                if self._protocol == ssl.PROTOCOL_TLS_SERVER:  # a client's calls would wait for the import
+                    self._revoked = _read_revoked(context)
+                self._context, self.problem, self._retry_at = context, "", math.inf
         return self._context
+
+    def overdue_end(self, now: float) -> int:
+        """Return the end of the certificate for new connections if its renewal is overdue, and otherwise 0."""
+        from octopii.net.pem import read_lifetime
+
+        self.current()
+        try:
+            start, end = read_lifetime(self._context.chain[0])
+        except ValueError:  # no handshake succeeds with such a certificate, and that error says why
+            return 0
+        return end if warning_time(start, end) <= now else 0
 
     def identify(self, certificate: Mapping[str, Any]) -> PeerCertificate:
         """Return the rights of a verified certificate, given in the form of the `ssl` module."""

@@ -112,6 +112,10 @@ class FrameType(enum.IntEnum):
     REQUEST = 7
     REPLY = 8
     ALIVE = 9
+    EXPIRY = 10
+    """From a client with TLS: the end of the certificate in its file if the renewal is overdue, and 0 once it is not.
+    It is in seconds since 1970, as 8 bytes. The node cannot tell by itself, because a connection keeps its certificate.
+    """
 
 
 # --- frames -----------------------------------------------------------------------------------------------------------

@@ -84,6 +84,8 @@ class Connections(msgspec.Struct, kw_only=True):
     """The number of connections by kind."""
     certificate_warning: Callable[[], str]
     """What an operator has to do about the node's certificate; empty if nothing."""
+    client_certificate_warning: Callable[[], str] = str
+    """Which connected clients need a renewed certificate; empty if none."""
     clients: Callable[[], tuple[int, int]] = lambda: (0, 0)
     """The number of connected clients, and how many are admitted."""
     keeps_local_order: Callable[[], bool] = lambda: True
