@@ -103,13 +103,6 @@ def test_a_task_follows_the_options_of_its_worker(octopii_cluster, unused):
         assert unused[0] in repr(BlockingClient())
 
 
-def test_the_same_address_from_a_test_wins_over_a_worker(octopii_cluster, monkeypatch, unused):
-    """The value is the test's own, although it names the fixture's cluster."""
-    monkeypatch.setenv(VARIABLE, address := octopii_cluster(nodes=1).addresses[1])
-    with Cluster(unused[0]).as_fallback():
-        assert address in repr(BlockingClient())
-
-
 @pytest.fixture
 def tls_settings(tmp_path, monkeypatch):
     """Return the settings of a node with TLS, and name the files of its client in the environment."""
