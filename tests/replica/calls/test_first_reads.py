@@ -3,6 +3,7 @@
 import pytest
 
 from octopii import StateMachine
+from octopii.replica.calls.upgrades import BOOTSTRAP_ELECTIONS
 from octopii.state_machine import cluster_version_of
 from octopii.store.messages import GetKey, encode
 from octopii.version import CLUSTER_VERSION
@@ -63,6 +64,26 @@ def test_query_before_the_bootstrap_sees_the_newest_version_on_every_member(seed
     calls = [cluster.client(at=node_id).query(command=b"version") for node_id in cluster.nodes]
     cluster.wait(*calls)
     assert [call.result for call in calls] == [[NEWEST]] * 3
+
+
+@pytest.mark.slow_variants
+@pytest.mark.parametrize("members", [1, 3])
+def test_stale_read_before_the_bootstrap_sees_the_newest_version(members):
+    """An embedded node has started before its cluster exists."""
+    cluster = running(*[Versions] * members, cluster_version=CLUSTER_VERSION)
+    assert cluster.reply(cluster.nodes[members], query(Consistency.STALE)).results == [NEWEST]
+
+
+def test_stale_read_of_a_node_that_stays_alone_waits_only_after_its_start():
+    """It needs no cluster."""
+    cluster = running(Versions, Versions, Versions, cluster_version=CLUSTER_VERSION)
+    cluster.nodes[1].kill()
+    cluster.nodes[2].kill()
+    node = cluster.nodes[3]
+    cluster.world.run(BOOTSTRAP_ELECTIONS * node.config.election_timeout + 0.1)
+    replies = cluster.request(node, query(Consistency.STALE))
+    cluster.world.run(0.05)
+    assert [reply.results for reply in replies] == [[b"1"]]
 
 
 def test_first_observed_result_sees_the_newest_version():

@@ -50,6 +50,9 @@ MAX_WAITING_BYTES = 4 << 20
 HOLD_ELECTIONS = 2
 """Election timeouts for which commands wait for members that may be starting too, once in a leader's process."""
 
+BOOTSTRAP_ELECTIONS = 4
+"""Election timeouts after its start for which an empty node holds stale reads, because it expects a new cluster."""
+
 
 class DeferredProposal(msgspec.Struct, frozen=True, gc=False):
     """A batch that needs `min_version`, and until when it waits for it (monotonic seconds)."""
@@ -212,6 +215,7 @@ class ClusterUpgrades(UpgradeCoordinator):
         self._proposed_classes: tuple[str, ...] = ()
         self._is_new = True  # whether no command was applied since the cluster was created or restored
         self._holds_until = math.inf
+        self._bootstrap_due = node.clock.now + BOOTSTRAP_ELECTIONS * node.config.election_timeout
         self._inherited_index = 0  # the end of the log when this node became leader
         self._applied = (0, 0)  # term and index
 
@@ -228,15 +232,13 @@ class ClusterUpgrades(UpgradeCoordinator):
     def holds_reads(self) -> bool:
         """Whether this is a new cluster that is about to leave version 1, by whose rules many queries would fail."""
         node = self._node
-        return (
-            self.active_version == 1
-            and self._is_new
-            and node.directory.snapshots.newest is None  # a restored cluster serves as its backup did
-            and node.config.node_id in node.directory.membership.members.by_id  # otherwise it may join an old cluster
-            and bool(node.leadership.leader)
-            and node.availability.write_refusal is None
-            and self._possible_version() > 1
-        )
+        # A cluster with a snapshot was restored, and serves as its backup did.
+        if self.active_version > 1 or not self._is_new or node.directory.snapshots.newest is not None:
+            return False
+        has_cluster = node.leadership.leader and node.config.node_id in node.directory.membership.members.by_id
+        if not has_cluster and node.clock.now > self._bootstrap_due:
+            return False  # stale reads have to go on without the other members
+        return node.availability.write_refusal is None and self._possible_version() > 1
 
     def on_member_status(self, peer: int, status: MemberStatus) -> None:
         """A peer has reported what its program supports."""
