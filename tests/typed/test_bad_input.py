@@ -119,6 +119,7 @@ FAULTS = {
     "missing file": partial(gzip.open, "/nowhere/at/all.gz"),
     "disk": partial(raise_in_library, OSError(errno.EIO, "disk")),
     "file without an errno": partial(raise_in_library, FileNotFoundError("no such file")),
+    "copied tree": partial(raise_in_library, shutil.Error([("a", "b", "[Errno 28] No space left on device")])),
     "connection": partial(raise_in_library, ConnectionResetError("closed")),
     "timeout": partial(raise_in_library, type("ReadTimeout", (OSError,), {})()),
     "name": partial(raise_in_library, socket.gaierror(socket.EAI_AGAIN, "temporary failure")),
