@@ -227,6 +227,14 @@ def test_a_spare_connection_keeps_no_warning_alive(site):
 
 
 @pytest.mark.integration
+def test_the_status_for_anybody_names_no_client(site):
+    """Probes and metrics need no certificate, and the alert needs only the key of the warning."""
+    site.connect(site.files(days_left=3))
+    status = site.node._thread.run_on_driver(lambda driver: driver.replica.status.report_without_data())
+    assert "client-web" not in status["warnings"]["client-certificate"]
+
+
+@pytest.mark.integration
 def test_a_client_that_has_left_is_not_reported(site):
     """So a command that runs once raises no alert."""
     client = site.connect(site.files(days_left=3))
