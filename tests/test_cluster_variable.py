@@ -48,7 +48,6 @@ def write_with_a_command(run):
 WRITERS = {
     "client": write_with_a_client,
     "client with files": lambda: write_with_a_client(tls_ca_file="missing"),
-    "client with the variable": lambda: write_with_a_client(addresses=os.environ[VARIABLE], tls_ca_file="missing"),
     "command": lambda: write_with_a_command(invoke),
     "process": lambda: write_with_a_command(octopii),
 }
@@ -117,6 +116,13 @@ def test_a_cluster_with_tls_is_called_with_the_files(octopii_cluster, tls_settin
     cluster = octopii_cluster(nodes=1, **tls_settings)
     write_with_a_client()
     assert cluster.leader.kv.get("a").value == b"1"
+
+
+def test_a_client_with_addresses_keeps_its_tls_files(octopii_cluster):
+    """A test of a wrong file expects the error."""
+    address = octopii_cluster(nodes=1).addresses[1]
+    with pytest.raises(ConfigError):
+        BlockingClient(address, tls_ca_file="missing.pem")
 
 
 def test_a_later_value_keeps_the_tls_files(octopii_cluster, tls_settings, monkeypatch):

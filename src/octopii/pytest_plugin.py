@@ -156,7 +156,8 @@ def pytest_collection_finish(session: pytest.Session) -> None:
     if other in config.stash[_REPLACEABLE]:
         line += "if it is created before octopii_cluster has started one, as at import. To be safe, unset the variable."
     else:
-        line += "even in a test with octopii_cluster, which keeps a value that a conftest.py or a module may have set."
+        line += "even in a test with octopii_cluster, which keeps a value that a conftest.py or a module may have set. "
+        line += "If you do not want that, remove the value."
     if hasattr(config, "workerinput"):
         # Under xdist, only the workers collect, and only their stderr reaches the terminal.
         if config.workerinput["workerid"] == "gw0":
