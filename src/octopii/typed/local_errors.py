@@ -13,7 +13,6 @@ A fault of one host can look like a refusal, as a missing shared library does. T
 """
 
 import errno
-import shutil
 import sys
 import traceback
 from collections.abc import Iterator
@@ -30,9 +29,8 @@ SQLITE_RESULT_CODES: Final = frozenset({1, 18, 19, 20, 23, 25})
 _INPUT_ERRNOS: Final = frozenset({errno.EOVERFLOW, errno.EISDIR, errno.ENOTDIR, errno.ENAMETOOLONG})
 """These describe an argument, such as a timestamp or the name of a time zone, and not the host."""
 
-_ERRNO_CLASSES: Final = (*(cls for cls in OSError.__subclasses__() if cls.__module__ == "builtins"), shutil.Error)
-"""Classes such as `FileNotFoundError`, which stand for an errno even if they have none. `copytree` collects errnos as
-text in a `shutil.Error`."""
+_ERRNO_CLASSES: Final = tuple(cls for cls in OSError.__subclasses__() if cls.__module__ == "builtins")
+"""Classes such as `FileNotFoundError` and `ConnectionError`, which stand for an errno even if they have none."""
 
 _NETWORK_PACKAGES: Final = frozenset({"requests", "smtplib", "urllib"})
 """Packages that report the failure of a server with an `OSError` that has no errno."""
@@ -79,6 +77,8 @@ def _is_about_input(error: OSError) -> bool:
         return OSError in type(error).__bases__ and getattr(error, "library", None) != "SSL"
     if isinstance(error.errno, int) and error.errno:  # `gettext` passes 0 for a malformed catalogue
         return error.errno in _INPUT_ERRNOS
+    if "shutil" in packages:  # it works on files, and `copytree` collects their errnos as text
+        return type(error).__name__ == "ReadError"
     if packages & _NETWORK_PACKAGES:
         return isinstance(error, ValueError)  # such as a malformed URL
     return not (isinstance(error, _ERRNO_CLASSES) or _is_timeout(error))
