@@ -156,13 +156,27 @@ class Round:
                     if rng.random() < 0.4:
                         line = await client.call(Ledger.last)
                     else:
-                        line = await client.call(Ledger.add, str(next(self._numbers)), self._is_priced)
+                        line = await self._add(client)
                     if line is not None:
                         self._answers.append(line)
                     if line is not None and line.rates:
                         self._is_priced = False
                         self._has_priced_answer.set()
                 await asyncio.sleep(rng.expovariate(1 / PAUSE_SECONDS))
+
+    async def _add(self, client):
+        """Add a line. A leader that is killed at its answer gets only one with a price.
+
+        It may have saved the first in a snapshot. Then the second would be its first differing answer after the start.
+        """
+        is_priced = self._is_priced
+        if self._plan.fault == "kill at the answer":
+            self._is_priced = False
+        try:
+            return await client.call(Ledger.add, str(next(self._numbers)), is_priced)
+        except (NotApplied, OutcomeUnknown):
+            self._is_priced |= is_priced and not self._has_priced_answer.is_set()
+            raise
 
     async def _change_and_strike(self):
         hosts = self.hosts
