@@ -67,6 +67,7 @@ MIXES = {
     "cheap patient calls": [Program(2, cost=0.7), Program(10, (60,), cost=0.02)],
     "costly patient calls": [Program(8, cost=0.05), Program(2, (60,), cost=0.5)],
     "a timeout of a second beside costly calls": [Program(3, (1,), cost=0.05), Program(2, (60,), cost=0.3)],
+    "costly calls beside an impatient crowd": [*[Program(1, (2,), cost=0.03)] * 20, Program(1, (60,), cost=1.0)],
     "costly calls beside a crowd of cheap ones": [*[Program(1, cost=0.03)] * 20, Program(1, cost=1.0)],
 }
 

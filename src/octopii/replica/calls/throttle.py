@@ -263,8 +263,10 @@ class Throttle:
         shortest = min((each.timeout for each in compress(firsts, is_busy)), default=math.inf)
         # An import must not cause an overload. But if there is one anyway, the import keeps its turns.
         after_oldest = now + oldest.calls * oldest.flow.cost.seconds
+        unserved = now - oldest.flow.served_at  # beside a costly call, others are always urgent, and would starve it
         is_urgent = not self._shedders and any(
-            each.timeout < oldest.timeout and after_oldest - each.since > URGENT_SHARE * each.timeout for each in firsts
+            unserved < each.timeout < oldest.timeout and after_oldest - each.since > URGENT_SHARE * each.timeout
+            for each in firsts
         )
         repays = self._owed > 0 and not is_urgent
 
