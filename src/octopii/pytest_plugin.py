@@ -269,8 +269,9 @@ def octopii_cluster(tmp_path: Path, request: pytest.FixtureRequest) -> "Iterator
             directory = tmp_path / f"cluster-{next(numbers)}"
             cluster = clusters.enter_context(LocalCluster(state_machine, nodes=nodes, directory=directory, **settings))
             if not has_cluster and os.environ.get(_VARIABLE, "") in stash[_REPLACEABLE]:
-                value = ",".join(cluster.addresses.values())
-                for name in [_VARIABLE] if settings.get("tls_ca_file") else [_VARIABLE, TEST_CLUSTER]:
+                addresses = ",".join(cluster.addresses.values())
+                marker = f"tls {addresses}" if settings.get("tls_ca_file") else addresses
+                for name, value in {_VARIABLE: addresses, TEST_CLUSTER: marker}.items():
                     stash[_EARLIER_VALUES].pop((name, value), None)  # an earlier cluster may have had the same ports
                     replaced[name, value] = os.environ.get(name)
                     os.environ[name] = value

@@ -10,7 +10,7 @@ DEV_CLUSTER: Final = "_OCTOPII_DEV_CLUSTER"
 """`octopii dev` repeats its value of OCTOPII_CLUSTER in this variable, so that a pytest below it keeps the value."""
 
 TEST_CLUSTER: Final = "_OCTOPII_TEST_CLUSTER"
-"""The fixture `octopii_cluster` repeats its value of OCTOPII_CLUSTER in this variable, if its cluster has no TLS."""
+"""The fixture `octopii_cluster` repeats its value of OCTOPII_CLUSTER here, after "tls " if its nodes have TLS."""
 
 CORRECT_AND_SAVE: Final = "correct the code and save it, and octopii dev restarts the node"
 """What the node of `octopii dev` advises if a command halts it, or does not return."""

@@ -9,6 +9,7 @@ from typing import Any, Final
 from django.core.exceptions import ImproperlyConfigured
 
 from octopii import BlockingClient, ConfigError
+from octopii.base.advice import TEST_CLUSTER
 from octopii.django.db.part_client import PartClient
 
 TLS_OPTIONS: Final = {
@@ -73,7 +74,7 @@ def _create_client(settings: Mapping[str, Any]) -> BlockingClient:
 
 def _key(settings: Mapping[str, Any]) -> str:
     # Each cluster of the fixture `octopii_cluster` needs its own client.
-    return repr((settings["NAME"] or os.environ.get("OCTOPII_CLUSTER"), _tls(settings)))
+    return repr((settings["NAME"] or os.environ.get(TEST_CLUSTER), _tls(settings)))
 
 
 def _tls(settings: Mapping[str, Any]) -> dict[str, Any]:
