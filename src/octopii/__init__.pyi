@@ -121,6 +121,7 @@ from octopii.store.messages import Change as Change
 from octopii.store.messages import Item as Item
 from octopii.typed import ConsistencyName as ConsistencyName
 from octopii.typed import Method as Method
+from octopii.typed import Replicated as Replicated
 from octopii.typed import TypedStateMachine as TypedStateMachine
 from octopii.typed import command as command
 from octopii.typed import migrates as migrates

@@ -6,6 +6,7 @@ import itertools
 import json
 import os
 import ssl
+import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -18,7 +19,7 @@ from octopii import BlockingClient, ClientLimits, CommandError, ConnectionSettin
 from tests.integration import shop
 from tests.integration.shop import Shop
 from tests.support.processes import TIMEOUT_SECONDS, Servers
-from tests.waiting import wait_until
+from tests.waiting import wait_for_input, wait_until
 
 PINNED = ClientLimits(connection=ConnectionSettings(follow_leader=False))
 """A client with these limits stays with its node."""
@@ -197,3 +198,43 @@ def assert_all_have(cluster, orders):
     for node_id in cluster.servers:
         with cluster.pinned(node_id) as client:
             assert client.call(Shop.listed) == orders
+
+
+EMBEDDED = """
+import json, sys
+from octopii import BlockingNode, Config
+from shop import Shop
+
+node_id, directory, peers = int(sys.argv[1]), sys.argv[2], dict(enumerate(sys.argv[4:], 1))
+config = Config(
+    node_id=node_id, bind_addr=peers.pop(node_id), peers=peers, data_dir=directory, is_initial_leader=node_id == 1,
+    **json.loads(sys.argv[3]),
+)
+with BlockingNode(config, Shop()) as node:
+    for line in sys.stdin:
+        print(json.dumps(eval(line)), flush=True)
+"""
+
+
+class Application:
+    """A process with an embedded node. Calling it evaluates an expression there."""
+
+    def __init__(self, directory, node_id, addresses, environment, **settings):
+        data_dir = directory / f"node-{node_id}"
+        command = [sys.executable, "-c", EMBEDDED, str(node_id), data_dir, json.dumps(settings), *addresses]
+        self._process = subprocess.Popen(
+            command, env=os.environ | environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+        )
+
+    def __call__(self, expression):
+        print(expression, file=self._process.stdin, flush=True)
+        assert wait_for_input([self._process.stdout], TIMEOUT_SECONDS), expression
+        return json.loads(self._process.stdout.readline())
+
+    def stop(self):
+        self._process.communicate(timeout=TIMEOUT_SECONDS)
+        assert self._process.returncode == 0
+
+    def close(self):
+        with self._process:
+            self._process.kill()

@@ -1,10 +1,6 @@
 """Real processes change their program by a rolling restart, and contradict no answer."""
 
 import contextlib
-import json
-import os
-import subprocess
-import sys
 
 import pytest
 
@@ -12,6 +8,7 @@ from octopii import BlockingClient, sql
 from tests.cli.processes import octopii
 from tests.integration.rollouts import (
     MIGRATION,
+    Application,
     Customer,
     Rollout,
     assert_all_have,
@@ -23,7 +20,6 @@ from tests.integration.rollouts import (
 )
 from tests.node.cluster import free_addresses
 from tests.support.processes import TIMEOUT_SECONDS
-from tests.waiting import wait_for_input
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
 
@@ -47,52 +43,14 @@ def test_a_bug_fix_is_rolled_forwards_and_back_and_then_a_migration(tmp_path):
         assert cluster.states() == ["active"] * 3
 
 
-EMBEDDED = """
-import json, sys
-from octopii import BlockingNode, Config
-from shop import Shop
-
-node_id, directory, peers = int(sys.argv[1]), sys.argv[2], dict(enumerate(sys.argv[3:], 1))
-config = Config(
-    node_id=node_id, bind_addr=peers.pop(node_id), peers=peers, data_dir=directory, is_initial_leader=node_id == 1,
-    rolling_deploys=True,
-)
-with BlockingNode(config, Shop()) as node:
-    for line in sys.stdin:
-        print(json.dumps(eval(line)), flush=True)
-"""
-
-
-class Application:
-    """A process with an embedded node. Calling it evaluates an expression there."""
-
-    def __init__(self, directory, node_id, addresses, environment):
-        command = [sys.executable, "-c", EMBEDDED, str(node_id), directory / f"node-{node_id}", *addresses]
-        self._process = subprocess.Popen(
-            command, env=os.environ | environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
-        )
-
-    def __call__(self, expression):
-        print(expression, file=self._process.stdin, flush=True)
-        assert wait_for_input([self._process.stdout], TIMEOUT_SECONDS), expression
-        return json.loads(self._process.stdout.readline())
-
-    def stop(self):
-        self._process.communicate(timeout=TIMEOUT_SECONDS)
-        assert self._process.returncode == 0
-
-    def close(self):
-        with self._process:
-            self._process.kill()
-
-
 def test_embedded_nodes_roll_and_their_own_calls_work_while_they_stand_by(tmp_path):
     """The last old node keeps its lock and its watch when the switch makes it a standby."""
     addresses, nodes, orders = free_addresses(3), {}, []
     old, new = release(tmp_path), release(tmp_path, "b")
 
     def start(node_id, environment):
-        nodes[node_id] = stack.enter_context(contextlib.closing(Application(tmp_path, node_id, addresses, environment)))
+        application = Application(tmp_path, node_id, addresses, environment, rolling_deploys=True)
+        nodes[node_id] = stack.enter_context(contextlib.closing(application))
 
     def replace(node_id):
         nodes[node_id].stop()

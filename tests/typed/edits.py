@@ -15,7 +15,7 @@ from typing import Annotated, Any, Generic, Literal, NamedTuple, NotRequired, Ty
 from uuid import UUID
 from msgspec import UNSET, Meta, Struct, UnsetType, field as struct_field
 from pydantic import BaseModel, Field, PrivateAttr, SecretStr
-from octopii.typed import TypedStateMachine, command, migrates
+from octopii.typed import Replicated, TypedStateMachine, command, migrates
 T = TypeVar("T")
 """
 

@@ -51,7 +51,7 @@ def _annotated_attributes(cls: type) -> Iterator[tuple[str, ast.expr]]:
     function = inspect.unwrap(vars(cls).get("__init__", None))
     if not inspect.isfunction(function) or not function.__code__.co_argcount:
         return
-    code, nodes = function.__code__, _statements(function)
+    code, nodes = function.__code__, source_statements(function)
     while nodes:
         match node := nodes.pop(0):
             case ast.AnnAssign(ast.Attribute(ast.Name(owner), name), annotation) if owner == code.co_varnames[0]:
@@ -63,16 +63,16 @@ def _annotated_attributes(cls: type) -> Iterator[tuple[str, ast.expr]]:
                 nodes[:0] = ast.iter_child_nodes(node)
 
 
-def _statements(function: FunctionType) -> list[ast.AST]:
-    """Return the body of a function; nothing if its source is missing."""
+def source_statements(defined: FunctionType | type) -> list[ast.AST]:
+    """Return the body of a function or class; nothing if its source is missing."""
     try:
-        source = inspect.getsource(function)
+        source = inspect.getsource(defined)
         # `textwrap.dedent` fails if a comment or a line of a string begins at the margin.
         tree = ast.parse(f"if True:\n{source}" if source[0].isspace() else source)
-    except (OSError, SyntaxError):
+    except (OSError, SyntaxError, TypeError):  # the last is for a class whose module has no file
         return []
-    definition = next((node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef)), None)
-    return list(definition.body) if definition is not None and definition.name == function.__name__ else []
+    definition = next((node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef | ast.ClassDef)), None)
+    return list(definition.body) if definition is not None and definition.name == defined.__name__ else []
 
 
 def _resolve(cls: type, name: str, annotation: ast.expr) -> Any:

@@ -10,7 +10,7 @@ from octopii.program.calls import normalize_call
 from octopii.program.cleanup import CleanupCommands
 from octopii.program.code_hash import code_hash, imported_packages
 from octopii.program.shapes import CommandShapes
-from octopii.program.transactional import TransactionalClasses
+from octopii.program.transactional import TransactionalClasses, is_base_class
 from octopii.state_machine import StateMachine, find_parts, unwrap
 from octopii.typed import command_table
 from octopii.typed.call_marks import split_checked
@@ -46,7 +46,7 @@ class Program(msgspec.Struct, frozen=True, kw_only=True):
     saved_fields: dict[str, str] = {}
     """For each "Class.field" that has to be equal on all members, how the key of its hash begins."""
     transactional: tuple[str, ...] = ()
-    """The names of the classes that have this keyword."""
+    """The names of the classes that have this keyword, and of those with the base class `Replicated`."""
     commands: CommandTable | None = None
     """The commands by name; None if the state machine does not declare them."""
     shapes: CommandShapes | None = None
@@ -57,6 +57,11 @@ class Program(msgspec.Struct, frozen=True, kw_only=True):
     """The commands that pass while the cluster's memory or disks are full."""
     write_detectors: dict[bytes, Callable[[bytes], bool]] = {}
     """Those of the databases, by the prefix of their part."""
+
+    @property
+    def has_replicated_class(self) -> bool:
+        """Whether the state machine, or a part of it, derives from `Replicated`."""
+        return any(map(is_base_class, self.transactional))
 
     def tries_write(self, query: bytes) -> bool:
         """Whether a query is the trial of an SQL write."""

@@ -1,7 +1,10 @@
-"""For which classes of a program `transactional=True` is in effect, as part of the replicated state.
+"""For which classes of a program `transactional=True` and `Replicated` are in effect, as part of the replicated state.
 
 The log names a class as "<part>:<class>", with the part of a composite that it runs in, or as "<class>". Once a name is
 in the log, it stays active. A class that takes the place of a named one counts as renamed.
+
+From cluster version 8 on, "<name>+Replicated" begins the refusals of that base class, and "<name>-Replicated" ends
+them. In between, they also hold for a class without the base class, so that old and new code agree on each command.
 """
 
 from collections.abc import Iterable
@@ -9,7 +12,14 @@ from typing import Final
 
 from octopii.state_machine import StateMachine, find_parts
 from octopii.typed import TypedStateMachine
-from octopii.typed.transactional import ClassKey, class_key, is_declared
+from octopii.typed.transactional import REPLICATED, ClassKey, class_key, is_declared, is_replicated
+
+_NOT_REPLICATED = "-Replicated"
+
+
+def is_base_class(name: str) -> bool:
+    """Whether a declared or pending name stands for the base class of a class, and not for its keyword."""
+    return name.endswith((REPLICATED, _NOT_REPLICATED))
 
 
 class TransactionalClasses:
@@ -20,28 +30,44 @@ class TransactionalClasses:
         for place, part in find_parts(state_machine):
             if isinstance(part, TypedStateMachine):
                 self._classes.setdefault(place + type(part).__name__, set()).add(type(part))
-        self.declared: Final = tuple(sorted(name for name, of in self._classes.items() if any(map(is_declared, of))))
-        """The names of this program's classes with the keyword."""
+        self._with_keyword = sorted(name for name, of in self._classes.items() if any(map(is_declared, of)))
+        bases = [name + REPLICATED for name in self._with_keyword if any(map(is_replicated, self._classes[name]))]
+        self.declared: Final = (*self._with_keyword, *bases)
+        """The names that this program wants to be active."""
         self.activated: tuple[str, ...] = ()
         """The names in the log."""
         self.pending: tuple[str, ...] = self.declared
-        """The declared names for which the keyword is not in effect yet."""
+        """The names that the log still lacks, until the classes behave as they are declared."""
+        self._refusing: set[str] = set()
 
     @property
     def in_effect(self) -> dict[ClassKey, bool]:
-        """For each class with the keyword, whether its commands are transactions now."""
-        names = sorted(self.declared, key=lambda name: name not in self.pending)  # a class may run in several parts
-        return {class_key(cls): name not in self.pending for name in names for cls in self._classes[name]}
+        """For each class with the keyword, whether its commands are transactions now. Refusals add a key."""
+        # A class may run in several parts.
+        names = sorted(self._with_keyword, key=lambda name: name not in self.pending)
+        found = {class_key(cls): name not in self.pending for name in names for cls in self._classes[name]}
+        return found | {class_key(cls, REPLICATED): True for name in self._refusing for cls in self._classes[name]}
 
     def set_activated(self, names: Iterable[str]) -> str:
         """Replace the activated names. If this program lacks the keyword for one, return it and change nothing."""
-        activated, pending = tuple(sorted(set(names))), set(self.declared)
+        given = set(names)
+        for end in [name for name in given if name.endswith(_NOT_REPLICATED)]:
+            given -= {end, end.removesuffix(_NOT_REPLICATED) + REPLICATED}
+        activated = tuple(sorted(given))
+        pending, refusing = set(self.declared), set()
         for name in activated:
-            own = self._own_name(name, activated)
+            logged = name.removesuffix(REPLICATED)
+            own = self._own_name(logged, activated)
             if own not in self.declared:
-                return name
-            pending.discard(own)
-        self.activated, self.pending = activated, tuple(sorted(pending))
+                return logged
+            if name == logged:
+                pending.discard(own)
+                continue
+            refusing.add(own)
+            pending.discard(own + REPLICATED)
+            if own + REPLICATED not in self.declared:
+                pending.add(logged + _NOT_REPLICATED)
+        self.activated, self.pending, self._refusing = activated, tuple(sorted(pending)), refusing
         return ""
 
     def _own_name(self, name: str, activated: tuple[str, ...]) -> str:

@@ -46,12 +46,13 @@ from typing import TYPE_CHECKING
 from octopii.typed.method import ConsistencyName, Method, command, query
 
 if TYPE_CHECKING:
-    from octopii.typed.machine import TypedStateMachine, command_table, typed_methods
+    from octopii.typed.machine import Replicated, TypedStateMachine, command_table, typed_methods
     from octopii.typed.migrations import migrates
 
 __all__ = [
     "ConsistencyName",
     "Method",
+    "Replicated",
     "TypedStateMachine",
     "command",
     "command_table",
@@ -64,7 +65,7 @@ if not TYPE_CHECKING:
 
     def __getattr__(name: str) -> object:
         """Import `machine` when it is first used (PEP 562): a client needs only the methods."""
-        if name not in ("TypedStateMachine", "command_table", "migrates", "typed_methods"):
+        if name not in ("Replicated", "TypedStateMachine", "command_table", "migrates", "typed_methods"):
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         from octopii.typed import machine, migrations
 

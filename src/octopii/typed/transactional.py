@@ -1,16 +1,29 @@
-"""The class keyword `transactional=True`: which classes declare it, and where in the log it is in effect."""
+"""The keyword `transactional=True` and the base class `Replicated`: which classes have them, and where they count.
 
+Both change what a command does, so in a cluster the log decides whether they are in effect (program/transactional.py).
+"""
+
+from contextvars import ContextVar
+
+from octopii.machine_api.outbox import ACTIVE
 from octopii.state_machine import StateMachine
+from octopii.typed.leniency import is_creating
 
 _KEYWORD = "octopii.transactional"
 """The class attribute that holds the keyword. It is no identifier, so it cannot collide with a name of the user."""
 
+REPLICATED = "+Replicated"
+"""Is the class attribute of that base class. After the name of a class, it stands for the refusals of that class."""
+
+RUNS_RESTORE = ContextVar("runs_restore", default=False)
+"""Whether the user's own `restore` is running. It writes as a command does, but has to load whatever was stored."""
+
 ClassKey = tuple[str, str]
 
 
-def class_key(cls: type) -> ClassKey:
+def class_key(cls: type, suffix: str = "") -> ClassKey:
     """Identify a class in this process, also one that a factory defines anew for each restore."""
-    return cls.__module__, cls.__qualname__
+    return cls.__module__, cls.__qualname__ + suffix
 
 
 def declare(cls: type, transactional: object) -> None:
@@ -19,12 +32,29 @@ def declare(cls: type, transactional: object) -> None:
         return
     if not isinstance(transactional, bool):
         raise TypeError(f"{cls.__name__}: transactional has to be True or False, not {transactional!r}")
+    if not transactional and is_replicated(cls):
+        raise TypeError(f"{cls.__name__}: the commands of a Replicated class are transactions; remove the keyword")
     setattr(cls, _KEYWORD, transactional)
 
 
 def is_declared(cls: type) -> bool:
     """Whether the class has `transactional=True`, itself or from a base."""
     return getattr(cls, _KEYWORD, False)
+
+
+def is_replicated(cls: type) -> bool:
+    """Whether the class derives from `Replicated`."""
+    return hasattr(cls, REPLICATED)
+
+
+def refuses_losses(cls: type) -> bool:
+    """Whether it is an error, here and now, to store a value in this class that would lose something."""
+    outbox = ACTIVE.outbox
+    if outbox is None:  # a restore or a migration, unless it is `__init__`
+        return is_creating() and is_replicated(cls)
+    in_effect = outbox.environment.transactional
+    refuses = is_replicated(cls) if in_effect is None else class_key(cls, REPLICATED) in in_effect
+    return refuses and not RUNS_RESTORE.get()
 
 
 def is_active(state_machine: StateMachine) -> bool:

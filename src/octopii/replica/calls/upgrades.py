@@ -24,12 +24,13 @@ import msgspec
 import xxhash
 
 from octopii.errors import NoLeader, OctopiiError, VersionNotActive
+from octopii.program import is_base_class
 from octopii.replica.apply.work import ApplyResult, RestoreResult
 from octopii.replica.calls.proposals import ProposalQueue
 from octopii.replica.calls.result_checks import ResultChecksCoordinator
 from octopii.replica.core.actions import Origin
 from octopii.replica.core.local_node import LocalNode
-from octopii.version import RECEIPTS_VERSION, TRANSACTIONS_VERSION
+from octopii.version import RECEIPTS_VERSION, REFUSALS_VERSION, TRANSACTIONS_VERSION
 from octopii.wire.entries import ActivateClusterVersion, ActivateVersion, BatchWithConditions
 from octopii.wire.peer_messages import MemberStatus
 from octopii.wire.requests import Propose
@@ -193,6 +194,8 @@ class UpgradeCoordinator:
 class ClusterUpgrades(UpgradeCoordinator):
     """Activates the cluster version, and `transactional=True` once all members declare it for the same classes.
 
+    The refusals of `Replicated` begin and end in the same way, as further names among these classes.
+
     Both change what ordinary commands do, and no caller asks for them. So the leader puts the activation before the
     commands that are queued, and after a start it holds them briefly for members that have not reported yet.
     After that time, only a new cluster activates without them: it has no earlier program to go back to.
@@ -314,6 +317,8 @@ class ClusterUpgrades(UpgradeCoordinator):
         version = self._possible_version()
         all_declare = version >= TRANSACTIONS_VERSION and all(each == self.declared_hash for _, each in programs)
         classes = self.pending if all_declare else ()
+        if version < REFUSALS_VERSION:
+            classes = tuple(name for name in classes if not is_base_class(name))
         is_proposed = self._proposed and self._proposed_classes
         if version > max(self.active_version, self._proposed) or (classes and not is_proposed):
             return ActivateClusterVersion(version, classes)

@@ -60,6 +60,12 @@ class Naming:
         self._led_since = self._began = node.clock.now  # since when a complete cluster has had a leader
         self.is_awaited: bool = bool(node.config.rolling_deploys)
         """Whether this may be a new cluster that is about to name its program."""
+        if node.config.rolling_deploys is None and node.directory.program.has_replicated_class:
+            node.logger.warning(
+                "runs without rolling_deploys, as its cluster has so far, so changed code can halt nodes. When all "
+                "members run this code, set rolling_deploys=True in their Config, and restart them one by one without "
+                "another change. Setting it to False ends this warning"
+            )
 
     @property
     def is_new(self) -> bool:

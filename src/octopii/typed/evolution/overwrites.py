@@ -1,10 +1,11 @@
-"""Warns if a `__post_init__` replaces stored values during a restore. A deploy has then added or changed that method.
+"""Notices if a `__post_init__` replaces stored values during a restore. A deploy has then added or changed it.
 
 A command cannot store such a record, so the program that wrote a snapshot encodes its blocks to the same bytes again.
 """
 
 import contextlib
 from collections import Counter, defaultdict
+from collections.abc import Iterator
 from typing import Any
 
 import msgspec
@@ -14,14 +15,34 @@ from octopii.typed.encoding.none_defaults import or_none
 from octopii.typed.encoding.records import Record
 from octopii.typed.encoding.stored_types import encode
 from octopii.typed.evolution.defaults import is_plainly_constant
+from octopii.typed.evolution.member_names import BEFORE_SWITCH
 from octopii.typed.evolution.plain import decode_untyped
 from octopii.typed.evolution.shapes import Shape, shape_with_records
 from octopii.typed.evolution.stored_values import has_slot, slots, visit_encoded
 from octopii.typed.leniency import warn_once
+from octopii.typed.transactional import is_replicated
 
 
-def warn_of_overwrites(where: str, codec: Codec, stored: msgspec.Raw, decoded: Any) -> None:
-    """Compare a block of a snapshot with what it was decoded to. `where` names the field."""
+def report_overwrites(where: str, owner: type, codec: Codec, stored: msgspec.Raw, decoded: Any) -> None:
+    """Compare a block of a snapshot with what it was decoded to. `where` names the field, and `owner` is its class.
+
+    Raises `ValueError` for a `Replicated` class that inherits the snapshot from another program, and otherwise warns.
+    """
+    for cls, name in _find_overwrites(codec, stored, decoded):
+        advice = "Let it set the field only while that has its default, or declare a derived field with compare=False"
+        if is_replicated(owner) and BEFORE_SWITCH.get():
+            raise ValueError(
+                f"{where}: {cls.__name__}.__post_init__ would overwrite stored values of {name}. {advice}. If you want "
+                "the new values, store them with a @migrates method"
+            )
+        warn_once(
+            f"{where}: {cls.__name__}.__post_init__ has overwritten stored values of {name} during a restore. "
+            f"{advice}. Once this program is active, only a backup has the earlier values"
+        )
+
+
+def _find_overwrites(codec: Codec, stored: msgspec.Raw, decoded: Any) -> Iterator[tuple[type, str]]:
+    """Yield the class and the name of each field of a record that has lost a value."""
     # A default or a `__post_init__` may leave anything in a field, and a warning must not fail the restore.
     with contextlib.suppress(Exception):
         restored = codec.encode(decoded)
@@ -36,11 +57,7 @@ def warn_of_overwrites(where: str, codec: Codec, stored: msgspec.Raw, decoded: A
             for slot, name in zip(slots(shape[at]), record.hints):
                 old, new = ([each[slot] for each in found[at] if has_slot(each, slot)] for found in (before, after))
                 if old and old != new and _is_overwritten(record, name, old, new):
-                    warn_once(
-                        f"{where}: {record.cls.__name__}.__post_init__ has overwritten stored values of {name} during "
-                        "a restore. Let it set the field only while that has its default, or declare a derived field "
-                        "with compare=False. Once this program is active, only a backup has the earlier values"
-                    )
+                    yield record.cls, name
 
 
 def _has_only_additions(old: Any, new: Any) -> bool:

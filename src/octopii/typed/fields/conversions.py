@@ -1,10 +1,11 @@
-"""Warns of values that the state accepts, although their stored copies behave differently.
+"""Finds values whose stored copies are equal to them, but behave differently.
 
-Logs of earlier releases contain such commands, so nothing here may fail a command or change a value.
+A `Replicated` class refuses them, and which ones it refuses is replicated behaviour. Any other class only warns,
+because the logs of earlier releases contain such commands.
 """
 
 from collections import deque
-from datetime import datetime
+from datetime import datetime, time, tzinfo
 from enum import Enum
 from typing import Any
 from uuid import UUID
@@ -18,6 +19,8 @@ from octopii.typed.leniency import warn_once
 
 _COLLECTIONS = (list, tuple, set, frozenset, deque)
 
+_UTC_NAMES = frozenset(prefix + name for prefix in ("", "Etc/") for name in ("UTC", "UCT", "Universal", "Zulu"))
+
 
 def may_lose_offset(value: Any, copy: Any) -> bool:
     """Whether a time may have another offset in the copy. JSON shows offsets, and is much faster than a search."""
@@ -27,34 +30,53 @@ def may_lose_offset(value: Any, copy: Any) -> bool:
         return True
 
 
-def warn_of_conversions(where: str, value: Any, copy: Any) -> None:
-    """Warn if a value has more time zones, enum members or UUIDs than its copy. `where` names the field."""
-    given = _convertible_classes(value)
-    kept = _convertible_classes(copy)
+def report_conversions(where: str, value: Any, copy: Any, refuses: bool) -> None:
+    """Warn if a value has more time zones, enum members or UUIDs than its copy. `where` names the field.
+
+    With `refuses`, raise `TypeError` instead.
+    """
+    given = _convertible_classes(value, refuses)
+    kept = given and _convertible_classes(copy, refuses)
     for cls in dict.fromkeys(given):
         if given.count(cls) <= kept.count(cls):
             continue
+        verb = "would be" if refuses else "is"
         if cls is ZoneInfo:
-            warn_once(
-                f"{where}: a time with a ZoneInfo is stored as UTC, so its hour and date may change. Store "
+            text = (
+                f"{where}: a time with a ZoneInfo {verb} stored as UTC, so its hour and date may change. Store "
                 "value.astimezone(UTC), and keep the name of the zone in another field if you need the local time"
             )
+        elif cls is time:
+            text = f"{where}: a time of day cannot keep its zone. Store the name of the zone in another field"
         else:
-            warn_once(
-                f"{where}: a {cls.__name__} is stored as its plain value, which does not equal it. Declare the type as "
-                f"{cls.__name__}, without pydantic's use_enum_values, or store and compare only plain values, "
+            text = (
+                f"{where}: a {cls.__name__} {verb} stored as its plain value, which does not equal it. Declare the "
+                f"type as {cls.__name__}, without pydantic's use_enum_values, or store and compare only plain values, "
                 "also as defaults"
             )
+        if refuses:
+            raise TypeError(text)
+        warn_once(text)
 
 
-def _convertible_classes(value: Any) -> list[type]:
+def _is_local_zone(zone: tzinfo | None) -> bool:
+    """Whether this is neither UTC nor a fixed offset. No date and no host's database of zones has a say in that."""
+    if isinstance(zone, ZoneInfo):
+        return zone.key not in _UTC_NAMES
+    return zone is not None and zone.utcoffset(None) is None  # as the zones of pytz and dateutil answer
+
+
+def _convertible_classes(value: Any, refuses: bool) -> list[type]:
     """Return the class of each part of a value that a conversion would make behave differently."""
     found: list[type] = []
     parts = [value]
     seen = set()
     for part in parts:  # it grows
         cls = part.__class__
-        if cls is datetime:
+        if refuses and isinstance(part, (datetime, time)):
+            if _is_local_zone(part.tzinfo):
+                found.append(ZoneInfo if isinstance(part, datetime) else time)
+        elif cls is datetime:
             if type(part.tzinfo) is ZoneInfo and part.utcoffset():
                 found.append(ZoneInfo)
         elif cls in SCALARS and cls is not UUID:

@@ -60,6 +60,8 @@ def state_fields(cls: type, bases: list[type], *, settings: frozenset[str]) -> d
                     fields[name] = StateField(DeclaredType(hint, where), default)
     for name, hint in init_annotations(cls, bases, declared=fields).items():
         fields[name] = StateField(DeclaredType(hint, f"{cls.__name__}.{name}"), msgspec.UNSET)
+    for field in fields.values():
+        field.declared_type.owner = cls
     return fields
 
 

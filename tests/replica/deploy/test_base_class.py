@@ -1,0 +1,232 @@
+"""The refusals of `Replicated` begin and end at one index, and its nodes have `rolling_deploys` where that is safe."""
+
+from dataclasses import dataclass
+from datetime import datetime
+from functools import cache
+from zoneinfo import ZoneInfo
+
+import pytest
+
+from octopii import Replicated, TypedStateMachine, command, migrates
+from octopii.sim.nemesis.rebuilding import create_backup
+from octopii.version import CLUSTER_VERSION, REFUSALS_VERSION
+from tests.replica.calls.activation import WRAPPERS, restored
+from tests.replica.deploy.rollouts import active, restart, roll, states
+from tests.replica.deploys import deploy, halted, result, running, take_snapshots, warnings
+
+
+@cache
+def periods(base, name="Periods"):
+    class Periods(base, transactional=True):
+        starts: list[datetime]
+
+        @command
+        def begin(self) -> None:
+            self.starts.append(datetime(2027, 3, 1, tzinfo=ZoneInfo("Europe/Berlin")))
+
+    Periods.__name__ = name
+    return Periods
+
+
+Lenient, Strict = periods(TypedStateMachine), periods(Replicated)
+
+
+def accepts(cluster, prefix=b""):
+    """Whether a command can store a time that loses its zone."""
+    outcome = result(cluster, prefix + Lenient.begin.encode())
+    assert isinstance(outcome, bytes) or "ZoneInfo" in str(outcome)
+    return isinstance(outcome, bytes)
+
+
+def change(cluster, node_id, program, **settings):
+    deploy(cluster, node_id, program, CLUSTER_VERSION, **settings)
+
+
+def started(program, members=3, cluster_version=CLUSTER_VERSION, **settings):
+    return running(*[program] * members, cluster_version=cluster_version, **settings)
+
+
+def test_new_cluster_refuses_from_its_first_command():
+    """The command is sent before the cluster exists."""
+    assert not accepts(started(Strict))
+
+
+@pytest.mark.slow_variants
+@pytest.mark.parametrize("wrapper", WRAPPERS)
+def test_refusals_begin_and_end_with_the_last_member(wrapper):
+    """Old and new code apply the same commands, also from snapshots and in replays, and agree on each."""
+    prefix, wrap = WRAPPERS[wrapper]
+    cluster = started(wrap(Lenient), rolling_deploys=False)
+    for program, is_accepted in ((Strict, True), (Lenient, False), (Strict, True)):
+        for node_id in cluster.nodes:
+            assert accepts(cluster, prefix) is is_accepted
+            take_snapshots(cluster, 2)
+            cluster.nodes[node_id].kill()
+            change(cluster, node_id, wrap(program))
+    assert not accepts(cluster, prefix)
+    assert (halted(cluster), warnings(cluster, "")) == ({}, [])
+
+
+@pytest.mark.slow
+def test_status_names_the_member_that_holds_up_the_refusals():
+    """It does not claim that commands are no transactions."""
+    cluster = started(Lenient, rolling_deploys=False)
+    accepts(cluster)
+    for node_id in (1, 2):
+        change(cluster, node_id, Strict)
+    text = warnings(cluster, "transactional")[0]
+    assert text.startswith("the change of the base class (Periods+Replicated) takes effect")
+    assert text.endswith("it waits for node 3")
+
+
+@pytest.mark.slow
+def test_refusals_wait_for_their_cluster_version():
+    """An earlier release could not read their name in the log."""
+    cluster = started(Strict, cluster_version=REFUSALS_VERSION - 1)
+    assert accepts(cluster)
+    assert cluster.leader.applier.state.program.transactional.activated == ("Periods",)
+
+
+@pytest.mark.slow
+def test_refusals_end_for_a_class_that_was_renamed():
+    """The log knows them under the earlier name."""
+    cluster = started(WRAPPERS["composite"][1](Strict), members=1, rolling_deploys=False)
+    assert not accepts(cluster, b"a:b:")
+    change(cluster, 1, WRAPPERS["composite"][1](periods(TypedStateMachine, "Months")))
+    assert accepts(cluster, b"a:b:")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("before", "after"), [(Lenient, Strict), (Strict, Lenient)])
+def test_restored_cluster_follows_its_own_base_class(before, after):
+    """That holds from its first command."""
+    cluster = started(before, members=1)
+    accepts(cluster)
+    take_snapshots(cluster)
+    assert accepts(restored(create_backup(cluster.leader), after)) is (after is Lenient)
+
+
+# --- rolling_deploys --------------------------------------------------------------------------------------------------
+
+
+def has_setting(cluster):
+    return [bool(node.replica.node.config.rolling_deploys) for node in cluster.nodes.values()]
+
+
+@pytest.mark.slow_variants
+@pytest.mark.parametrize(
+    ("program", "setting", "expected"), [(Strict, None, True), (Strict, False, False), (Lenient, None, False)]
+)
+def test_rolling_deploys_is_the_default_of_a_new_cluster(program, setting, expected):
+    """Only the base class changes the default, and the settings win over it."""
+    cluster = started(program, code="a", rolling_deploys=setting)
+    accepts(cluster)
+    assert bool(active(cluster)) is expected
+
+
+@pytest.mark.slow_variants
+@pytest.mark.parametrize("seconds", [0.6, 0.0, 0.1, 0.2, 0.3, 0.4, 0.5, 0.8, 1.0, 1.5, 2.0])
+def test_rolling_deploys_survives_a_crash_while_the_cluster_begins(seconds):
+    """Otherwise that node would stand by for good."""
+    cluster = started(Strict, code="a")
+    cluster.client().propose(Lenient.begin.encode(), timeout=30.0)
+    cluster.world.run(seconds)
+    for node in cluster.nodes.values():
+        node.kill()
+        node.start()
+    cluster.world.run_until(lambda: states(cluster) == ["active"] * 3)
+    assert has_setting(cluster) == [True] * 3
+
+
+@pytest.mark.slow
+def test_rolling_deploys_stays_in_a_cluster_that_names_a_program():
+    """The setting can go in the deploy that changes the base class."""
+    cluster = started(Lenient, code="a", rolling_deploys=True)
+    accepts(cluster)
+    assert roll(cluster, "b", Strict, rolling_deploys=None) == 0
+    assert roll(cluster, "c", Strict, kills=True) == 0
+    assert active(cluster).startswith("c")
+
+
+@pytest.mark.slow
+def test_cluster_without_rolling_deploys_logs_steps_that_turn_it_on(caplog):
+    """Afterwards, it needs the setting no more."""
+    cluster = started(Lenient, code="a")
+    accepts(cluster)
+    for node_id in cluster.nodes:
+        change(cluster, node_id, Strict, code="b")
+    assert has_setting(cluster) == [False] * 3
+    assert caplog.text.count("set rolling_deploys=True in their Config") == 3
+    assert roll(cluster, "b", Strict, rolling_deploys=True) == 0
+    cluster.world.run_until(lambda: states(cluster) == ["active"] * 3)
+    assert roll(cluster, "c", Strict, rolling_deploys=None) == 0
+    assert active(cluster).startswith("c")
+
+
+# --- __post_init__ ----------------------------------------------------------------------------------------------------
+
+
+@dataclass
+class Account:
+    credit: int
+
+
+@dataclass
+class CappedAccount:
+    credit: int
+
+    def __post_init__(self):
+        self.credit = min(self.credit, 10)
+
+
+@cache
+def bank(base, record, migration=None):
+    class Bank(base, transactional=True):
+        accounts: list[record]
+
+        @command
+        def open(self, credit: int) -> None:
+            self.accounts.append(record(credit))
+
+        if migration:
+            snapshot_version = 2
+            convert = migrates(from_version=1)(migration)
+
+    return Bank
+
+
+def keep(_bank, state):
+    return state
+
+
+def cap(_bank, state):
+    return {"accounts": [{"credit": min(each["credit"], 10)} for each in state["accounts"]]}
+
+
+def with_credit():
+    cluster = started(bank(Replicated, Account), code="a")
+    result(cluster, bank(Replicated, Account).open.encode(500))
+    cluster.settle()
+    return cluster
+
+
+@pytest.mark.slow_variants
+@pytest.mark.parametrize("migration", [None, keep])
+def test_overwrite_stops_the_deploy_before_the_switch(migration, caplog):
+    """The old program serves on."""
+    cluster = with_credit()
+    assert not restart(cluster, 3, "b", bank(Replicated, CappedAccount, migration)) or not restart(
+        cluster, 2, "b", bank(Replicated, CappedAccount, migration)
+    )
+    assert "CappedAccount.__post_init__ would overwrite stored values of credit" in caplog.text
+    assert active(cluster).startswith("a")
+    assert cluster.nodes[1].applier.state_machine.accounts == [Account(500)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("program", [(Replicated, CappedAccount, cap), (TypedStateMachine, CappedAccount)])
+def test_overwrite_passes_through_a_migration_or_without_the_base_class(program):
+    """The first is the remedy that the message names."""
+    cluster = with_credit()
+    assert roll(cluster, "b", bank(*program)) == 0
+    assert cluster.nodes[1].applier.state_machine.accounts == [CappedAccount(10)]

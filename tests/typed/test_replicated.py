@@ -1,0 +1,357 @@
+"""A `Replicated` class refuses the losses of which a `TypedStateMachine` only warns, and nothing else."""
+
+import enum
+import secrets
+import time as system_time
+import uuid
+from dataclasses import dataclass, field
+from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
+from zoneinfo import ZoneInfo
+
+import pytest
+from pydantic import BaseModel
+
+from octopii import CommandError, Replicated, TypedStateMachine, command, migrates
+from octopii.testing import migrate_state
+from octopii.typed.classes import describe_classes
+from tests.typed.edits import edited, load, written
+
+BERLIN = ZoneInfo("Europe/Berlin")
+
+
+class Status(enum.Enum):
+    OPEN = "open"
+    PAID = "paid"
+
+
+@dataclass
+class Period:
+    start: datetime
+
+
+@dataclass(frozen=True)
+class FrozenPeriod:
+    start: datetime
+
+
+class PeriodModel(BaseModel):
+    start: datetime
+
+
+class Invoice(BaseModel, use_enum_values=True):
+    status: Status = Status.OPEN
+
+
+class Summer(tzinfo):
+    """Like the zones of pytz and dateutil, it has no offset without a date."""
+
+    def utcoffset(self, moment):
+        return moment and timedelta(hours=4 < moment.month < 10)
+
+
+def storing(hint, value, base=Replicated):
+    """Let a command store a value, and return what the state has afterwards."""
+
+    class Holder(base, transactional=True):
+        values: list[hint]
+
+        @command
+        def store(self) -> None:
+            self.values.append(value)
+
+    state_machine = Holder()
+    state_machine.store()
+    return state_machine.values[0]
+
+
+# --- transactions -----------------------------------------------------------------------------------------------------
+
+
+def test_failed_command_changes_nothing():
+    """No keyword is needed."""
+
+    class Bank(Replicated):
+        balance: int = 100
+
+        @command
+        def transfer(self) -> None:
+            self.balance -= 30
+            raise CommandError("no such account")
+
+    bank = Bank()
+    with pytest.raises(CommandError):
+        bank.transfer()
+    assert bank.balance == 100
+
+
+def test_keyword_cannot_turn_transactions_off():
+    """The refusals rely on undoing the command."""
+    with pytest.raises(TypeError, match="Bank: the commands of a Replicated class are transactions"):
+
+        class Bank(Replicated, transactional=False):
+            pass
+
+
+def test_base_class_is_no_alias_of_the_class():
+    """Callers compare their class with these names."""
+
+    class Bank(Replicated):
+        pass
+
+    assert describe_classes(Bank())[0].aliases == []
+
+
+# --- stored values ----------------------------------------------------------------------------------------------------
+
+PLACES = {
+    datetime: lambda moment: moment,
+    datetime | None: lambda moment: moment,
+    Period: Period,
+    FrozenPeriod: FrozenPeriod,
+    PeriodModel: lambda moment: PeriodModel(start=moment),
+    tuple[int, datetime]: lambda moment: (1, moment),
+    dict[datetime, int]: lambda moment: {moment: 1},
+    set[datetime]: lambda moment: {moment},
+}
+
+
+@pytest.mark.parametrize("hint", PLACES)
+def test_zone_is_refused_wherever_it_is_stored(hint):
+    """London is at UTC in November."""
+    with pytest.raises(TypeError, match=r"would be stored as UTC.*Store value.astimezone\(UTC\)"):
+        storing(hint, PLACES[hint](datetime(2027, 11, 20, tzinfo=ZoneInfo("Europe/London"))))
+
+
+@pytest.mark.parametrize("month", [6, 11])
+@pytest.mark.parametrize("zone", [*map(ZoneInfo, ["Europe/London", "Africa/Abidjan", "Etc/GMT+5", "GMT"]), Summer()])
+def test_zone_is_refused_at_any_date(zone, month):
+    """A program that passes its tests in winter must not fail in summer."""
+    with pytest.raises(TypeError, match="would be stored as UTC"):
+        storing(datetime, datetime(2027, month, 20, tzinfo=zone))
+
+
+@pytest.mark.parametrize("zone", [UTC, ZoneInfo("UTC"), ZoneInfo("Etc/UTC"), timezone(timedelta(hours=2))])
+def test_utc_and_fixed_offsets_are_stored_as_utc(zone):
+    """`astimezone(UTC)` is the remedy that the message names."""
+    stored = storing(datetime, moment := datetime(2027, 6, 20, tzinfo=zone))
+    assert (stored, stored.tzinfo) == (moment, UTC)
+
+
+def test_time_of_day_with_a_zone_is_refused():
+    """Its copy would be naive, and equal all the same."""
+    with pytest.raises(TypeError, match="a time of day cannot keep its zone"):
+        storing(time, time(9, tzinfo=BERLIN))
+
+
+def test_argument_with_a_zone_arrives_as_utc():
+    """The caller converts it, so the command stores no zone."""
+
+    class Calendar(Replicated):
+        starts: list[datetime]
+
+        @command
+        def add(self, start: datetime) -> None:
+            self.starts.append(start)
+
+    calendar = Calendar()
+    calendar.add(datetime(2027, 3, 1, tzinfo=BERLIN))
+    assert [each.isoformat() for each in calendar.starts] == ["2027-02-28T23:00:00+00:00"]
+
+
+def test_enum_member_that_would_become_text_is_refused():
+    """Pydantic does not convert the default."""
+    with pytest.raises(TypeError, match="a Status would be stored as its plain value"):
+        storing(Invoice, Invoice())
+    assert storing(Invoice, Invoice(status="open")).status == "open"
+
+
+def test_other_base_class_only_warns(fresh_log):
+    """Its programs have been released."""
+    assert storing(datetime, datetime(2027, 3, 1, tzinfo=BERLIN), TypedStateMachine).month == 2
+    assert "is stored as UTC" in fresh_log.text
+
+
+def test_zone_in_the_initial_state_is_refused():
+    """It would be lost like one from a command."""
+
+    class Calendar(Replicated):
+        start: datetime = datetime(2027, 3, 1, tzinfo=BERLIN)
+
+    with pytest.raises(TypeError, match=r"Calendar\.start: a time with a ZoneInfo"):
+        Calendar()
+
+
+def test_subclass_of_a_record_in_the_initial_state_is_refused():
+    """A command refuses it with either base class."""
+
+    @dataclass(frozen=True)
+    class Named(FrozenPeriod):
+        name: str = "March"
+
+        def __eq__(self, other):
+            return self.start == other.start
+
+    class Calendar(Replicated):
+        period: FrozenPeriod | None = None
+
+        def __init__(self):
+            self.period = Named(datetime(2027, 3, 1, tzinfo=UTC))
+
+    with pytest.raises(TypeError, match="Named"):
+        Calendar()
+
+
+def test_own_restore_loads_what_a_command_could_not_store():
+    """The snapshot may be older than the base class."""
+
+    class Calendar(Replicated):
+        starts: list[datetime]
+
+        def snapshot(self):
+            return b""
+
+        def restore(self, data):
+            self.starts = [datetime(2027, 3, 1, tzinfo=BERLIN)]
+
+    calendar = Calendar()
+    calendar.restore(memoryview(b""))
+    assert len(calendar.starts) == 1
+
+
+# --- the initial state ------------------------------------------------------------------------------------------------
+
+
+@dataclass
+class Key:
+    secret: str = field(default_factory=secrets.token_hex)
+
+
+class FromInit(Replicated):
+    value: str = ""
+
+    def __init__(self):
+        self.value = secrets.token_hex()
+
+
+class FromDefault(Replicated):
+    value: str = secrets.token_hex()
+
+
+class FromClock(Replicated):
+    value: int = system_time.perf_counter_ns()
+
+
+class FromRecord(Replicated):
+    value: Key = Key()
+
+
+class Inherited(FromDefault):
+    def __init__(self, name="shop"):
+        pass
+
+
+class Overridden(FromDefault):
+    value = f"key-{uuid.uuid4()}"
+
+
+@pytest.mark.parametrize("cls", [FromInit, FromDefault, FromClock, FromRecord, Inherited, Overridden])
+def test_generated_initial_value_is_refused_each_time(cls):
+    """The message names the field and the remedy."""
+    for _ in range(2):
+        with pytest.raises(TypeError, match=rf"{cls.__name__}\.value begins with another value each time.*a command"):
+            cls()
+
+
+def test_generated_default_is_refused_beside_arguments():
+    """Only `__init__` cannot be repeated then."""
+    with pytest.raises(TypeError, match="begins with another value"):
+        Inherited("bank")
+
+
+def test_constant_initial_values_pass():
+    """That includes calls, a date of these years, a replaced default, and a record that callers create."""
+    limit = 5
+
+    class Shop(FromDefault):
+        opens: date = date(2027, 1, 4)
+        sizes: frozenset[str] = frozenset("SML")
+        most: int = max(limit, 1)
+        keys: list[Key]
+
+        def __init__(self):
+            self.value = "constant"
+
+    assert Shop().value == "constant"
+
+
+def test_init_with_arguments_runs_once():
+    """A generator would be empty the second time."""
+
+    class Shop(Replicated):
+        names: list[str]
+
+        def __init__(self, names):
+            self.names = list(names)
+
+    assert Shop(name for name in "ab").names == ["a", "b"]
+
+
+def test_init_is_repeated_only_for_the_first_instance():
+    """Restores and tests create many."""
+    calls = []
+
+    class Shop(Replicated):
+        def __init__(self):
+            calls.append(None)
+
+    for _ in range(3):
+        Shop()
+    assert len(calls) == 4
+
+
+def test_class_without_source_passes():
+    """Its defaults cannot be seen."""
+    assert load("class App(Replicated):\n    count: int = int('7')")().count == 7
+
+
+# --- deploys ----------------------------------------------------------------------------------------------------------
+
+
+def test_migration_gets_the_names_of_enum_members_and_may_store_a_zone():
+    """The base class changes nothing about migrations."""
+
+    class Old(TypedStateMachine):
+        statuses: tuple[Status, ...] = (Status.PAID,)
+
+    class New(Replicated):
+        snapshot_version = 2
+        paid: dict[str, datetime]
+
+        @migrates(from_version=1)
+        def add_dates(self, state):
+            return {"paid": {name.lower(): datetime(2027, 3, 1, tzinfo=BERLIN) for name in state["statuses"]}}
+
+    assert list(migrate_state(New(), Old()).paid) == ["paid"]
+
+
+CREDITS = """
+@dataclass
+class Account:
+    credit: int = 0
+    #method
+
+class App(Replicated):
+    accounts: list[Account]
+
+    def __init__(self):
+        self.accounts = [Account(500)]
+"""
+
+
+def test_rehearsal_refuses_an_overwrite_as_the_deploy_would():
+    """A restart of the same program, which has nothing to go back to, only warns."""
+    old = load(CREDITS)()
+    new = load(edited(CREDITS, "#method", "def __post_init__(self): self.credit = 10"))
+    with pytest.raises(ValueError, match="would overwrite stored values of credit"):
+        migrate_state(new(), old)
+    new().restore(written(old))
