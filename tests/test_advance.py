@@ -104,6 +104,14 @@ def test_steps_of_every_form_add_up_on_both_clocks(cluster):
     assert days_ahead(cluster) == (33, 33)
 
 
+def test_the_date_follows_the_wall_clock_at_its_new_distance(cluster, monkeypatch):
+    """A date that is merely ahead would run at half speed until the wall clock has caught up."""
+    cluster.advance(MONTH)
+    time_ns = time.time_ns
+    monkeypatch.setattr(time, "time_ns", lambda: time_ns() + DAY * 10**9)
+    wait_until(lambda: days_ahead(cluster) == (31, 32))
+
+
 def test_compact_has_run_at_the_new_time(cluster):
     """The test need not wait for it."""
     cluster.advance(MONTH)
@@ -128,7 +136,7 @@ def test_jobs_are_queued_exactly_if_they_are_due(cluster):
 
 
 @pytest.mark.slow_variants
-@pytest.mark.parametrize("text", ["SELECT unixepoch('now')", "SELECT max(unixepoch('now')) FROM (SELECT random())"])
+@pytest.mark.parametrize("text", ["SELECT datetime('now')", "SELECT CURRENT_TIMESTAMP"])
 def test_now_of_sql_keeps_running_without_writes(octopii_cluster, monkeypatch, text):
     """A query takes the wall clock if that is ahead of the last entry, so it has to add the jump."""
     cluster = octopii_cluster(sql.SqliteStateMachine, nodes=1)
@@ -137,7 +145,8 @@ def test_now_of_sql_keeps_running_without_writes(octopii_cluster, monkeypatch, t
         db.execute(text).fetchall()
         later = time.time() + 3600
         monkeypatch.setattr("octopii.sql.state_machine.time", type("Time", (), {"time": lambda: later}))
-        assert db.execute(text).fetchone()[0] == pytest.approx(later + 31 * DAY, abs=2)
+        seen = {datetime.fromisoformat(db.execute(text).fetchone()[0] + "Z").timestamp() for _ in range(20)}
+        assert list(seen) == [pytest.approx(later + 31 * DAY, abs=2)]  # repeated statements take a quicker path
 
 
 @pytest.mark.slow
@@ -149,6 +158,14 @@ def test_another_cluster_of_the_process_keeps_its_time(cluster, octopii_cluster)
 
 
 # --- what survives ----------------------------------------------------------------------------------------------------
+
+
+def test_the_session_of_a_client_survives(cluster):
+    """Otherwise a call that is retried after a failover would raise `SessionExpired`."""
+    cluster.client.call(Meter.use)
+    cluster.advance(MONTH)
+    cluster.client.call(Meter.last_compaction)
+    assert cluster.leader.status["sessions"] == 1
 
 
 def test_a_lock_survives(cluster):
@@ -255,7 +272,7 @@ def test_a_worker_that_never_reached_its_cluster_leaves_nothing_behind(cluster, 
 
 @pytest.mark.slow
 def test_the_new_time_outlasts_an_election(octopii_cluster):
-    """The client retries its call at the new leader, so its session has to outlast the jump too."""
+    """The new leader continues from it."""
     cluster = octopii_cluster(Meter)
     cluster.client.call(Meter.use)
     cluster.advance(MONTH)
