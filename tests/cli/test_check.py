@@ -1,5 +1,6 @@
 """`octopii check` reports the mistakes of a class without a cluster."""
 
+import json
 import sys
 
 import pytest
@@ -145,6 +146,93 @@ def test_a_correct_class_has_no_problems(check):
     assert check(SHOP, "--json") == (0, ['{"problems": [], "warnings": []}'])
 
 
+PLAIN = SHOP.replace(", transactional=True", "")
+
+
+def test_a_class_that_is_not_transactional_gets_a_warning(check):
+    """The exit code stays 0, also with JSON."""
+    code, (warning, last) = check(PLAIN)
+    assert (code, last) == (0, "checked_app:App: no problems found; mind the warnings")
+    assert warning.endswith("derive the class from octopii.Replicated, or give it transactional=True")
+    code, (line,) = check(PLAIN, "--json")
+    assert (code, json.loads(line)) == (0, {"problems": [], "warnings": [warning.removeprefix("warning: ")]})
+
+
+def test_a_class_with_a_transactional_base_gets_no_warning(check):
+    """The keyword is inherited."""
+    source = SHOP.replace("class App", "class Base") + "class App(Base): ..."
+    assert check(source) == (0, ["checked_app:App: no problems found"])
+
+
+def test_each_typed_part_gets_one_warning(check):
+    """Shards share theirs, and a database has none."""
+    source = PLAIN.replace("class App", "class Shop")
+    code, (warning, _) = check(f"""{source}
+from octopii.machines import CompositeStateMachine, ShardedStateMachine
+from octopii.sql import SqliteStateMachine
+class App(CompositeStateMachine):
+    def __init__(self):
+        super().__init__({{"db": SqliteStateMachine, "shops": lambda: ShardedStateMachine(shards=2, factory=Shop)}})
+""")
+    assert (code, warning.startswith("warning: a command of Shop ")) == (0, True)
+
+
+OWN_SNAPSHOT = """
+    def __init__(self): self.raw = b""
+    def snapshot(self): return self.raw
+    def restore(self, data): self.raw = bytes(data)
+"""
+
+
+@pytest.mark.parametrize(
+    ("body", "obstacle", "corrected"),
+    [
+        ("raw: bytearray = bytearray()", "first change App.raw: a bytearray", "raw: bytes = b''"),
+        (OWN_SNAPSHOT, "every attribute then needs an annotation", f"raw: bytes{OWN_SNAPSHOT}"),
+    ],
+    ids=["bytearray", "own snapshot"],
+)
+def test_what_prevents_transactions_is_named(check, body, obstacle, corrected):
+    """A class that follows the whole advice passes."""
+    code, (warning, _) = check(f"class App(TypedStateMachine):\n    {body}")
+    assert (code, obstacle in warning) == (0, True)
+    del sys.modules["checked_app"]
+    source = f"class App(TypedStateMachine, transactional=True):\n    {corrected}"
+    assert check(source) == (0, ["checked_app:App: no problems found"])
+
+
+@pytest.mark.parametrize(
+    ("head", "default"),
+    [
+        ("@dataclass\nclass Row:", "field(default_factory={})"),
+        ("import msgspec\nclass Row(msgspec.Struct):", "msgspec.field(default_factory={})"),
+        ("import pydantic\nclass Row(pydantic.BaseModel):", "pydantic.Field(default_factory={})"),
+        ("import pydantic\n@pydantic.dataclasses.dataclass\nclass Row:", "pydantic.Field(default_factory={})"),
+    ],
+    ids=["dataclass", "msgspec", "pydantic", "pydantic dataclass"],
+)
+def test_a_default_factory_that_varies_gets_a_warning(check, head, default):
+    """Each such field of a nested record is named once. Constant defaults are not, even if they look like a time."""
+    code, (*lines, _) = check(f"""
+import time
+from datetime import datetime
+{head}
+    at: datetime = {default.format("datetime.now")}
+    key: uuid.UUID = {default.format("uuid.uuid4")}
+    seconds: float = {default.format("time.time")}
+    tags: list[str] = {default.format("lambda: print('called') or ['new']")}
+    limit: int = 2_000_000_000
+@dataclass
+class Page:
+    rows: list[Row]
+class App(TypedStateMachine, transactional=True):
+    pages: dict[str, Page]
+    last: Row | None = None
+""")
+    starts = [f"warning: the default of Row.{name}" for name in ("at", "key", "seconds")]
+    assert (code, [line.partition(" may differ")[0] for line in lines]) == (0, starts)
+
+
 def test_an_initial_value_that_is_reset_is_a_problem(check):
     """A node only warns of it."""
     code, lines = check("""
@@ -273,7 +361,15 @@ def test_a_fault_of_snapshots_that_a_node_survives_is_a_warning(check, old, new)
     assert (code, lines[0].partition(":")[0]) == (0, "warning")
 
 
-@pytest.mark.parametrize("name", ["octopii.sql:SqliteStateMachine", "octopii.machines:ShardedStateMachine"])
+@pytest.mark.parametrize(
+    "name",
+    [
+        "octopii.sql:SqliteStateMachine",
+        "octopii.machines:ShardedStateMachine",
+        "octopii.machines:KvStateMachine",
+        "octopii.machines:TaskQueueStateMachine",
+    ],
+)
 def test_an_included_state_machine_passes(name):
     """Its snapshot can be restored without a node."""
     assert invoke("check", name).stdout.decode() == f"{name}: no problems found\n"
@@ -319,7 +415,7 @@ def test_a_wakeup_that_is_no_number_is_blamed_on_its_method(check, value):
 )
 def test_an_initial_value_that_differs_is_named(check, declaration, body, code, kind):
     """No command is blamed. If the first command hides the difference, the check passes, as it always has."""
-    source = f"import time\nclass App(TypedStateMachine):\n    count: int = 0\n    {declaration}\n"
+    source = f"import time\nclass App(TypedStateMachine, transactional=True):\n    count: int = 0\n    {declaration}\n"
     found, lines = check(f"{source}    @command\n    def go(self): {body}", "--run")
     assert (found, len(lines)) == (code, 2)
     assert lines[0].startswith(f"{kind}: the initial value of App.key differs")
