@@ -159,8 +159,8 @@ def test_a_class_that_is_not_transactional_gets_a_warning(check):
 
 
 def test_a_class_with_a_transactional_base_gets_no_warning(check):
-    """The keyword is inherited."""
-    source = SHOP.replace("class App", "class Base") + "class App(Base): ..."
+    """`Replicated` is the remedy that the warning names."""
+    source = PLAIN.replace("class App(TypedStateMachine)", "from octopii import Replicated\nclass App(Replicated)")
     assert check(source) == (0, ["checked_app:App: no problems found"])
 
 
