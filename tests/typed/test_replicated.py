@@ -1,11 +1,15 @@
 """A `Replicated` class refuses the losses of which a `TypedStateMachine` only warns, and nothing else."""
 
 import enum
+import itertools
+import os
 import secrets
 import time as system_time
 import uuid
+from collections import deque
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
+from typing import Any
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -14,7 +18,7 @@ from pydantic import BaseModel
 from octopii import CommandError, Replicated, TypedStateMachine, command, migrates
 from octopii.testing import migrate_state
 from octopii.typed.classes import describe_classes
-from tests.typed.edits import edited, load, written
+from tests.typed.edits import edited, load
 
 BERLIN = ZoneInfo("Europe/Berlin")
 
@@ -38,6 +42,14 @@ class PeriodModel(BaseModel):
     start: datetime
 
 
+class Event(BaseModel):
+    details: dict[str, Any] = {}
+
+
+class Extra(BaseModel, extra="allow"):
+    pass
+
+
 class Invoice(BaseModel, use_enum_values=True):
     status: Status = Status.OPEN
 
@@ -47,6 +59,15 @@ class Summer(tzinfo):
 
     def utcoffset(self, moment):
         return moment and timedelta(hours=4 < moment.month < 10)
+
+
+class NeedsDate(tzinfo):
+    def utcoffset(self, moment):
+        return timedelta(hours=moment.month)
+
+
+class tzlocal(Summer):  # noqa: N801
+    """As dateutil's, on a host with daylight saving time."""
 
 
 def storing(hint, value, base=Replicated):
@@ -109,6 +130,9 @@ PLACES = {
     Period: Period,
     FrozenPeriod: FrozenPeriod,
     PeriodModel: lambda moment: PeriodModel(start=moment),
+    Event: lambda moment: Event(details={"at": moment}),
+    Extra: lambda moment: Extra(at=moment),
+    tuple[datetime, ...]: lambda moment: (moment.astimezone(UTC), moment),
     tuple[int, datetime]: lambda moment: (1, moment),
     dict[datetime, int]: lambda moment: {moment: 1},
     set[datetime]: lambda moment: {moment},
@@ -123,14 +147,16 @@ def test_zone_is_refused_wherever_it_is_stored(hint):
 
 
 @pytest.mark.parametrize("month", [6, 11])
-@pytest.mark.parametrize("zone", [*map(ZoneInfo, ["Europe/London", "Africa/Abidjan", "Etc/GMT+5", "GMT"]), Summer()])
+@pytest.mark.parametrize(
+    "zone", [*map(ZoneInfo, ["Europe/London", "Africa/Abidjan", "Etc/GMT+5", "GMT"]), Summer(), NeedsDate()]
+)
 def test_zone_is_refused_at_any_date(zone, month):
     """A program that passes its tests in winter must not fail in summer."""
     with pytest.raises(TypeError, match="would be stored as UTC"):
         storing(datetime, datetime(2027, month, 20, tzinfo=zone))
 
 
-@pytest.mark.parametrize("zone", [UTC, ZoneInfo("UTC"), ZoneInfo("Etc/UTC"), timezone(timedelta(hours=2))])
+@pytest.mark.parametrize("zone", [UTC, ZoneInfo("UTC"), ZoneInfo("Etc/UTC"), timezone(timedelta(hours=2)), tzlocal()])
 def test_utc_and_fixed_offsets_are_stored_as_utc(zone):
     """`astimezone(UTC)` is the remedy that the message names."""
     stored = storing(datetime, moment := datetime(2027, 6, 20, tzinfo=zone))
@@ -233,6 +259,17 @@ class FromInit(Replicated):
         self.value = secrets.token_hex()
 
 
+class Token(BaseModel):
+    secrets: deque[str]
+
+
+class FromModel(Replicated):
+    value: dict[str, Token]
+
+    def __init__(self):
+        self.value["first"] = Token(secrets=deque([secrets.token_hex()]))
+
+
 class FromDefault(Replicated):
     value: str = secrets.token_hex()
 
@@ -254,7 +291,7 @@ class Overridden(FromDefault):
     value = f"key-{uuid.uuid4()}"
 
 
-@pytest.mark.parametrize("cls", [FromInit, FromDefault, FromClock, FromRecord, Inherited, Overridden])
+@pytest.mark.parametrize("cls", [FromInit, FromModel, FromDefault, FromClock, FromRecord, Inherited, Overridden])
 def test_generated_initial_value_is_refused_each_time(cls):
     """The message names the field and the remedy."""
     for _ in range(2):
@@ -268,6 +305,23 @@ def test_generated_default_is_refused_beside_arguments():
         Inherited("bank")
 
 
+def test_generated_value_is_refused_after_a_call_with_arguments():
+    """That call could not be repeated, so it proves nothing."""
+
+    class Shop(Replicated):
+        secret: str = ""
+
+        def __init__(self, name="shop"):
+            self.secret = secrets.token_hex()
+
+    Shop("bank")
+    with pytest.raises(TypeError, match="begins with another value"):
+        Shop()
+
+
+IDS = itertools.count(1)
+
+
 def test_constant_initial_values_pass():
     """That includes calls, a date of these years, a replaced default, and a record that callers create."""
     limit = 5
@@ -276,6 +330,8 @@ def test_constant_initial_values_pass():
         opens: date = date(2027, 1, 4)
         sizes: frozenset[str] = frozenset("SML")
         most: int = max(limit, 1)
+        first: int = next(IDS)
+        path: str = os.environ.get("PATH", secrets.token_hex())
         keys: list[Key]
 
         def __init__(self):
@@ -307,6 +363,16 @@ def test_init_is_repeated_only_for_the_first_instance():
     for _ in range(3):
         Shop()
     assert len(calls) == 4
+
+
+def test_constructor_calls_no_hook():
+    """The parts that `use_clock` needs may be attached later."""
+
+    class Shop(Replicated):
+        def use_clock(self, clock):
+            raise AssertionError
+
+    assert isinstance(Shop(), Shop)
 
 
 def test_class_without_source_passes():
@@ -349,9 +415,8 @@ class App(Replicated):
 
 
 def test_rehearsal_refuses_an_overwrite_as_the_deploy_would():
-    """A restart of the same program, which has nothing to go back to, only warns."""
+    """So the mistake shows in a unit test."""
     old = load(CREDITS)()
     new = load(edited(CREDITS, "#method", "def __post_init__(self): self.credit = 10"))
     with pytest.raises(ValueError, match="would overwrite stored values of credit"):
         migrate_state(new(), old)
-    new().restore(written(old))

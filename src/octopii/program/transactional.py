@@ -12,13 +12,13 @@ from typing import Final
 
 from octopii.state_machine import StateMachine, find_parts
 from octopii.typed import TypedStateMachine
-from octopii.typed.transactional import REPLICATED, ClassKey, class_key, is_declared, is_replicated
+from octopii.typed.transactional import REPLICATED, ClassKey, class_key, has_replicated_base, is_declared
 
 _NOT_REPLICATED = "-Replicated"
 
 
-def is_base_class(name: str) -> bool:
-    """Whether a declared or pending name stands for the base class of a class, and not for its keyword."""
+def names_refusals(name: str) -> bool:
+    """Whether a declared or pending name stands for the refusals of `Replicated`, and not for the keyword."""
     return name.endswith((REPLICATED, _NOT_REPLICATED))
 
 
@@ -31,7 +31,7 @@ class TransactionalClasses:
             if isinstance(part, TypedStateMachine):
                 self._classes.setdefault(place + type(part).__name__, set()).add(type(part))
         self._with_keyword = sorted(name for name, of in self._classes.items() if any(map(is_declared, of)))
-        bases = [name + REPLICATED for name in self._with_keyword if any(map(is_replicated, self._classes[name]))]
+        bases = [name + REPLICATED for name in self._with_keyword if any(map(has_replicated_base, self._classes[name]))]
         self.declared: Final = (*self._with_keyword, *bases)
         """The names that this program wants to be active."""
         self.activated: tuple[str, ...] = ()

@@ -6,10 +6,9 @@ from typing import Any, TypeVar
 from octopii.compat.deprecation import warn_program
 from octopii.state_machine import SnapshotChunks, StateMachine, restore_snapshot
 from octopii.typed.encoding.sorted_sets import SCALARS
-from octopii.typed.evolution.member_names import BEFORE_SWITCH, set_within
 from octopii.typed.evolution.plain import CONTAINERS
 from octopii.typed.evolution.shapes import Shape, alternatives, shape_from_parameters
-from octopii.typed.machine import Replicated, TypedStateMachine, declared_types, state_types
+from octopii.typed.machine import TypedStateMachine, declared_types, state_types
 from octopii.typed.migrations import migrate_plain
 
 M = TypeVar("M", bound=TypedStateMachine)
@@ -23,13 +22,11 @@ def migrate_state(state_machine: M, state: StateMachine | dict[str, Any], *, fro
     `from_version` gets as they are.
 
     Warns of values that no node would pass, and of mistaken comparisons of the enums in an instance. Raises
-    `ValueError` if a migration is missing or raises, or if the result of the last one does not fit the class. For a
-    `Replicated` class and an instance, it also raises whatever would stop the deploy.
+    `ValueError` if a migration is missing or raises, or if the result of the last one does not fit the class.
     """
     if isinstance(state, StateMachine):
         data = b"".join(SnapshotChunks(state.snapshot()))
-        with set_within(BEFORE_SWITCH, isinstance(state_machine, Replicated)):
-            restore_snapshot(state_machine, version=from_version or state.snapshot_version, data=memoryview(data))
+        restore_snapshot(state_machine, version=from_version or state.snapshot_version, data=memoryview(data))
         return state_machine
     if from_version is None:
         raise TypeError("migrate_state() needs from_version for plain values")

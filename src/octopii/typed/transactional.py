@@ -32,7 +32,7 @@ def declare(cls: type, transactional: object) -> None:
         return
     if not isinstance(transactional, bool):
         raise TypeError(f"{cls.__name__}: transactional has to be True or False, not {transactional!r}")
-    if not transactional and is_replicated(cls):
+    if not transactional and has_replicated_base(cls):
         raise TypeError(f"{cls.__name__}: the commands of a Replicated class are transactions; remove the keyword")
     setattr(cls, _KEYWORD, transactional)
 
@@ -42,7 +42,7 @@ def is_declared(cls: type) -> bool:
     return getattr(cls, _KEYWORD, False)
 
 
-def is_replicated(cls: type) -> bool:
+def has_replicated_base(cls: type) -> bool:
     """Whether the class derives from `Replicated`."""
     return hasattr(cls, REPLICATED)
 
@@ -51,9 +51,9 @@ def refuses_losses(cls: type) -> bool:
     """Whether it is an error, here and now, to store a value in this class that would lose something."""
     outbox = ACTIVE.outbox
     if outbox is None:  # a restore or a migration, unless it is `__init__`
-        return is_creating() and is_replicated(cls)
+        return is_creating() and has_replicated_base(cls)
     in_effect = outbox.environment.transactional
-    refuses = is_replicated(cls) if in_effect is None else class_key(cls, REPLICATED) in in_effect
+    refuses = has_replicated_base(cls) if in_effect is None else class_key(cls, REPLICATED) in in_effect
     return refuses and not RUNS_RESTORE.get()
 
 

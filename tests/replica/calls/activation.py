@@ -34,8 +34,8 @@ WRAPPERS = {
 }
 
 
-def restored(backup, program):
-    cluster = Cluster(2, start=False)
+def restored(backup, program, members=3):
+    cluster = Cluster(2, members=members, start=False)
     first = cluster.nodes[1]
     file = first.vfs.open("/backup", create=True)
     file.write_at(backup, 0)

@@ -42,8 +42,8 @@ def change(cluster, node_id, program, **settings):
     deploy(cluster, node_id, program, CLUSTER_VERSION, **settings)
 
 
-def started(program, members=3, cluster_version=CLUSTER_VERSION, **settings):
-    return running(*[program] * members, cluster_version=cluster_version, **settings)
+def started(factory, members=3, cluster_version=CLUSTER_VERSION, **settings):
+    return running(*[factory] * members, cluster_version=cluster_version, **settings)
 
 
 def test_new_cluster_refuses_from_its_first_command():
@@ -149,6 +149,28 @@ def test_rolling_deploys_stays_in_a_cluster_that_names_a_program():
 
 
 @pytest.mark.slow
+def test_rolling_deploys_survives_the_way_back():
+    """Only the setting turns it off again, and then for good."""
+    cluster = started(Strict, code="a")
+    accepts(cluster)
+    assert roll(cluster, "b", Lenient) == 0
+    assert active(cluster).startswith("b")
+    assert roll(cluster, "b", Lenient, rolling_deploys=False) == 0
+    assert roll(cluster, "b", Lenient, rolling_deploys=None) == 0
+    assert has_setting(cluster) == [False] * 3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("members", [1, 3])
+def test_rolling_deploys_is_the_default_of_a_restored_cluster(members):
+    """That is a new cluster too."""
+    cluster = started(Lenient, members=1)
+    accepts(cluster)
+    take_snapshots(cluster)
+    assert has_setting(restored(create_backup(cluster.leader), Strict, members)) == [True] * members
+
+
+@pytest.mark.slow
 def test_cluster_without_rolling_deploys_logs_steps_that_turn_it_on(caplog):
     """Afterwards, it needs the setting no more."""
     cluster = started(Lenient, code="a")
@@ -203,8 +225,8 @@ def cap(_bank, state):
     return {"accounts": [{"credit": min(each["credit"], 10)} for each in state["accounts"]]}
 
 
-def with_credit():
-    cluster = started(bank(Replicated, Account), code="a")
+def with_credit(**settings):
+    cluster = started(bank(Replicated, Account), code="a", **settings)
     result(cluster, bank(Replicated, Account).open.encode(500))
     cluster.settle()
     return cluster
@@ -230,3 +252,24 @@ def test_overwrite_passes_through_a_migration_or_without_the_base_class(program)
     cluster = with_credit()
     assert roll(cluster, "b", bank(*program)) == 0
     assert cluster.nodes[1].applier.state_machine.accounts == [CappedAccount(10)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("settings", [{"program": "shop"}, {"rolling_deploys": False}])
+def test_overwrite_stops_a_deploy_that_has_no_switch(settings):
+    """The first node does not serve, and has its value again with the old code."""
+    cluster = with_credit(**settings)
+    take_snapshots(cluster)
+    assert not restart(cluster, 3, "b", bank(Replicated, CappedAccount))
+    assert "would overwrite" in halted(cluster)[3]
+    assert restart(cluster, 3, "a", bank(Replicated, Account))
+    assert cluster.nodes[3].applier.state_machine.accounts == [Account(500)]
+
+
+@pytest.mark.slow
+def test_overwrite_only_warns_in_a_restart_of_the_same_code():
+    """The method may depend on a setting, and no other program is there to go back to."""
+    cluster = with_credit()
+    take_snapshots(cluster)
+    assert restart(cluster, 3, "a", bank(Replicated, CappedAccount))
+    assert cluster.nodes[3].applier.state_machine.accounts == [CappedAccount(10)]

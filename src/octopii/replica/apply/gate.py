@@ -50,7 +50,8 @@ class LocalProgram(msgspec.Struct, frozen=True):
     commands of other programs. The result counts only if the node vouches for it in a switch. It inherits no
     snapshot up to entry `diverged_until`, because that may be of a state that the others have outvoted. `was_named`
     says that the node had seen its log name a program before it started. Up to entry `follows_until`, a replay takes
-    the effects of a finished pre-copy in place of commands, whichever program they were meant for.
+    the effects of a finished pre-copy in place of commands, whichever program they were meant for. `code` is the hash
+    of the code, whatever the name is.
     """
 
     name: str
@@ -62,6 +63,7 @@ class LocalProgram(msgspec.Struct, frozen=True):
     had_other_packages: bool = False
     was_named: bool = False
     follows_until: int = 0
+    code: str = ""
 
     def runs(self, name: str) -> bool:
         """Whether a name in the log stands for this program."""

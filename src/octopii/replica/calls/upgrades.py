@@ -24,7 +24,7 @@ import msgspec
 import xxhash
 
 from octopii.errors import NoLeader, OctopiiError, VersionNotActive
-from octopii.program import is_base_class
+from octopii.program import names_refusals
 from octopii.replica.apply.work import ApplyResult, RestoreResult
 from octopii.replica.calls.proposals import ProposalQueue
 from octopii.replica.calls.result_checks import ResultChecksCoordinator
@@ -318,7 +318,7 @@ class ClusterUpgrades(UpgradeCoordinator):
         all_declare = version >= TRANSACTIONS_VERSION and all(each == self.declared_hash for _, each in programs)
         classes = self.pending if all_declare else ()
         if version < REFUSALS_VERSION:
-            classes = tuple(name for name in classes if not is_base_class(name))
+            classes = tuple(name for name in classes if not names_refusals(name))
         is_proposed = self._proposed and self._proposed_classes
         if version > max(self.active_version, self._proposed) or (classes and not is_proposed):
             return ActivateClusterVersion(version, classes)
@@ -340,7 +340,8 @@ class ClusterUpgrades(UpgradeCoordinator):
             self._result_checks.on_activating()  # first, because the activation goes to the front of the queue
         self._proposals.propose_system(item)
         if not self._inherited_index:
-            classes = f" and transactional=True for {', '.join(item.transactional)}" if item.transactional else ""
+            rule = "the base class of" if any(map(names_refusals, item.transactional)) else "transactional=True for"
+            classes = f" and {rule} {', '.join(item.transactional)}" if item.transactional else ""
             text = f"is activating cluster version {item.version}{classes}"
             node.logger.info("%s", text, kind=text)
 

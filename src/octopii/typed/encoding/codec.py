@@ -6,7 +6,7 @@ from functools import cached_property
 from typing import Any, Final
 
 import msgspec
-from msgspec.inspect import CustomType, DateTimeType, DictType, FrozenSetType, TimeType
+from msgspec.inspect import AnyType, CustomType, DateTimeType, DictType, FrozenSetType, TimeType
 
 from octopii.typed.encoding.canonical import omitted_defaults
 from octopii.typed.encoding.factories import default_factory
@@ -58,7 +58,9 @@ class Codec:
             raise type_error(problems)
         # Unlike `types`, the `nodes` include the fields of models. They have their declared classes by now.
         classes = {split_hint(node.cls).origin for node in nodes if hasattr(node, "cls")}
-        self.has_times: Final = not {DateTimeType, TimeType}.isdisjoint(map(type, nodes))
+        self.has_times: Final = DateTimeType in map(type, nodes)
+        self.may_have_times: Final = not {DateTimeType, TimeType, AnyType}.isdisjoint(map(type, nodes))
+        """Whether a value may contain a time zone. A model can have fields of any type."""
         self.runs_post_init: Final = any(hasattr(cls, "__post_init__") for cls in classes)
         self.omits_defaults: Final = any(map(omitted_defaults, classes))
         key_nodes = type_nodes(tuple(node.key_type for node in nodes if isinstance(node, DictType)))

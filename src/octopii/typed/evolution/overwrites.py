@@ -6,6 +6,7 @@ A command cannot store such a record, so the program that wrote a snapshot encod
 import contextlib
 from collections import Counter, defaultdict
 from collections.abc import Iterator
+from contextvars import ContextVar
 from typing import Any
 
 import msgspec
@@ -15,22 +16,24 @@ from octopii.typed.encoding.none_defaults import or_none
 from octopii.typed.encoding.records import Record
 from octopii.typed.encoding.stored_types import encode
 from octopii.typed.evolution.defaults import is_plainly_constant
-from octopii.typed.evolution.member_names import BEFORE_SWITCH
 from octopii.typed.evolution.plain import decode_untyped
 from octopii.typed.evolution.shapes import Shape, shape_with_records
 from octopii.typed.evolution.stored_values import has_slot, slots, visit_encoded
 from octopii.typed.leniency import warn_once
-from octopii.typed.transactional import is_replicated
+from octopii.typed.transactional import has_replicated_base
+
+SAME_CODE = ContextVar("same_code", default=False)
+"""Whether a node restores a snapshot of its own code. A refusal could then keep a whole cluster from restarting."""
 
 
 def report_overwrites(where: str, owner: type, codec: Codec, stored: msgspec.Raw, decoded: Any) -> None:
     """Compare a block of a snapshot with what it was decoded to. `where` names the field, and `owner` is its class.
 
-    Raises `ValueError` for a `Replicated` class that inherits the snapshot from another program, and otherwise warns.
+    Raises `ValueError` for a `Replicated` class unless the snapshot is of the `SAME_CODE`, and otherwise warns.
     """
     for cls, name in _find_overwrites(codec, stored, decoded):
         advice = "Let it set the field only while that has its default, or declare a derived field with compare=False"
-        if is_replicated(owner) and BEFORE_SWITCH.get():
+        if has_replicated_base(owner) and not SAME_CODE.get():
             raise ValueError(
                 f"{where}: {cls.__name__}.__post_init__ would overwrite stored values of {name}. {advice}. If you want "
                 "the new values, store them with a @migrates method"

@@ -5,8 +5,10 @@ because the logs of earlier releases contain such commands.
 """
 
 from collections import deque
-from datetime import datetime, time, tzinfo
+from datetime import UTC, datetime, time, tzinfo
 from enum import Enum
+from itertools import repeat
+from operator import attrgetter, is_
 from typing import Any
 from uuid import UUID
 from zoneinfo import ZoneInfo
@@ -18,6 +20,8 @@ from octopii.typed.encoding.sorted_sets import SCALARS
 from octopii.typed.leniency import warn_once
 
 _COLLECTIONS = (list, tuple, set, frozenset, deque)
+
+_INERT_CLASSES = SCALARS - {datetime, time, UUID}
 
 _UTC_NAMES = frozenset(prefix + name for prefix in ("", "Etc/") for name in ("UTC", "UCT", "Universal", "Zulu"))
 
@@ -37,7 +41,7 @@ def report_conversions(where: str, value: Any, copy: Any, refuses: bool) -> None
     """
     given = _convertible_classes(value, refuses)
     kept = given and _convertible_classes(copy, refuses)
-    for cls in dict.fromkeys(given):
+    for cls in sorted(set(given), key=repr):  # the order within a set may differ between nodes
         if given.count(cls) <= kept.count(cls):
             continue
         verb = "would be" if refuses else "is"
@@ -60,10 +64,16 @@ def report_conversions(where: str, value: Any, copy: Any, refuses: bool) -> None
 
 
 def _is_local_zone(zone: tzinfo | None) -> bool:
-    """Whether this is neither UTC nor a fixed offset. No date and no host's database of zones has a say in that."""
+    """Whether this is neither UTC nor a fixed offset. Neither a date nor the host may have a say in that."""
     if isinstance(zone, ZoneInfo):
         return zone.key not in _UTC_NAMES
-    return zone is not None and zone.utcoffset(None) is None  # as the zones of pytz and dateutil answer
+    # dateutil's `tzlocal` answers as the host does. It passes, because a host in UTC parses "Z" to it.
+    if zone is None or type(zone).__name__ == "tzlocal":
+        return False
+    try:
+        return zone.utcoffset(None) is None  # as the zones of pytz and dateutil answer
+    except (AttributeError, TypeError):  # it needs a date
+        return True
 
 
 def _convertible_classes(value: Any, refuses: bool) -> list[type]:
@@ -85,9 +95,13 @@ def _convertible_classes(value: Any, refuses: bool) -> list[type]:
             if not isinstance(part, (str, int)):  # a member of a `StrEnum` equals its value
                 found.append(cls)
         elif isinstance(part, _COLLECTIONS):
-            parts += part
+            classes = set(map(type, part))
+            # A loop over a long list of numbers or times would cost much more than storing it.
+            is_utc = classes == {datetime} and all(map(is_, map(attrgetter("tzinfo"), part), repeat(UTC)))
+            if not (is_utc or classes <= _INERT_CLASSES):
+                parts += part
         elif isinstance(part, dict):
-            parts += (*part, *part.values())
+            parts += (list(part), list(part.values()))
         elif id(part) not in seen and (layout := find_layout(cls)):
             seen.add(id(part))  # a private field of an attrs class is not encoded, so it may form a cycle
             parts += [field for name, field in layout.read(part).items() if not layout.is_undeclared(name)]

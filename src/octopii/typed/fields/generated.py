@@ -1,35 +1,50 @@
-"""Finds defaults such as `secret: str = token_hex()`. Python evaluates them once, so each process has its own value."""
+"""Finds initial values that are generated, such as `secret: str = token_hex()`, so that each node has its own."""
 
 import ast
 import contextlib
+import functools
+import re
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Mapping
 
 from octopii.compat.init_state import source_statements
+from octopii.typed.encoding.layouts import MAX_CACHED_LAYOUTS, find_layout
 from octopii.typed.fields.declarations import StateField
+from octopii.typed.problems import declaration
+
+_SUSPECT_CALL = re.compile(r"(token|secret|uuid|rand|now|time)[\w.]*\(", re.IGNORECASE)
+"""Only a record, or a default with such a call, is evaluated again. Any other may be slow or have an effect, like `next(ids)`."""
 
 
-def find_generated_defaults(state_machine: object, fields: Mapping[str, StateField]) -> Iterator[str]:
-    """Yield the fields that have their default, if a call in its source gives two different values."""
-    # Most defaults are empty, and reading the source of a class takes long.
-    unchanged = {
-        name for name, field in fields.items() if field.default and getattr(state_machine, name) == field.default
-    }
-    for base in type(state_machine).__mro__:
-        own = unchanged & vars(base).keys()
-        unchanged -= own
-        for statement in source_statements(base) if own else ():
-            match statement:
-                case ast.AnnAssign(ast.Name(name), _, ast.expr() as default) | ast.Assign([ast.Name(name)], default):
-                    if name in own and _varies(default, base, fields[name]):
-                        yield name
+def require_constant_start(state_machine: object, again: object | None, fields: Mapping[str, StateField]) -> None:
+    """Raise `TypeError` for a field whose default is generated, or that differs in a second new instance."""
+    cls = type(state_machine)
+    for name, value in vars(state_machine).items():
+        if (field := fields.get(name)) is None:
+            continue
+        encode = field.declared_type.codec.encode
+        # Most defaults are empty, and reading the source of a class takes long.
+        is_generated = field.default and value == field.default and _has_generated_default(cls, name, encode)
+        if is_generated or (again is not None and encode(value) != encode(vars(again).get(name, value))):
+            with declaration(where := field.declared_type.where):
+                raise TypeError(
+                    f"{where} begins with another value each time, so the nodes would differ: give it a constant, and "
+                    "set a secret or a start time with a command"
+                )
 
 
-def _varies(default: ast.expr, cls: type, field: StateField) -> bool:
-    if any(isinstance(node, ast.Call) for node in ast.walk(default)):
-        # The expression may need names that are gone, such as the locals of a function.
-        with contextlib.suppress(Exception):
-            code = compile(ast.Expression(default), cls.__name__, "eval")
-            values = (eval(code, vars(sys.modules[cls.__module__]), dict(vars(cls))) for _ in range(2))
-            return len(set(map(field.declared_type.codec.encode, values))) > 1
+@functools.lru_cache(MAX_CACHED_LAYOUTS)
+def _has_generated_default(cls: type, name: str, encode: Callable[[object], bytes]) -> bool:
+    """Whether the source of a default gives two different values. Python itself evaluates it once in a process."""
+    base = next(each for each in cls.__mro__ if name in vars(each))
+    is_record = find_layout(type(vars(base)[name])) is not None  # it may have got a value from a default factory
+    for statement in source_statements(base):
+        match statement:
+            case ast.AnnAssign(ast.Name(target), _, ast.expr() as default) | ast.Assign([ast.Name(target)], default):
+                source = ast.unparse(default)
+                if target == name and (is_record or _SUSPECT_CALL.search(source)):
+                    # The expression may need names that are gone, such as the locals of a function.
+                    with contextlib.suppress(Exception):
+                        names = vars(sys.modules[base.__module__]) | dict(vars(base))
+                        return encode(eval(source, names)) != encode(eval(source, names))
     return False
