@@ -13,7 +13,7 @@ from octopii.typed.fields.declarations import StateField
 from octopii.typed.problems import declaration
 
 _SUSPECT_CALL = re.compile(r"(token|secret|uuid|rand|now|time)[\w.]*\(", re.IGNORECASE)
-"""Only a record, or a default with such a call, is evaluated again. Any other may be slow or have an effect, like `next(ids)`."""
+"""Only such calls and records are evaluated again. Others may be slow or have an effect, as `next(ids)` has."""
 
 
 def require_constant_start(state_machine: object, again: object | None, fields: Mapping[str, StateField]) -> None:
