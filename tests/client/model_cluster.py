@@ -103,8 +103,14 @@ class ModelCluster:
                 return
             self.now = max(self.now, due)
             while self._events and self._events[0][0] <= self.now:
-                heapq.heappop(self._events)[2]()
+                self.handle_next_event()
             self.protocol.tick(self.now)
+
+    def handle_next_event(self) -> None:
+        """Advance the time to the next event, and let it happen."""
+        time, _, event = heapq.heappop(self._events)
+        self.now = max(self.now, time)
+        event()
 
     def carry_out(self, actions: list[Action]) -> None:
         """Carry out the actions of the protocol."""
