@@ -1,4 +1,4 @@
-"""Counts what one command costs a node: Python calls, system calls, wake-ups, bytes and memory.
+"""Counts what one command costs a node: bytecodes, Python calls, system calls, wake-ups, bytes and memory.
 
 `python -m tests.counts` prints the table, and `python -m tests.counts propose` the functions that one row calls. The
 numbers are exact and do not depend on the machine or its load. `tests/test_counts.py` has their limits.
@@ -9,12 +9,14 @@ import contextlib
 import gc
 import itertools
 import math
+import sys
 import tempfile
 import tracemalloc
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from pathlib import Path
+from types import CodeType
 from typing import Any
 from unittest import mock
 
@@ -38,6 +40,12 @@ from tests.stepping import Process, Scheduler, SteppedLoop
 REPEATS = 20
 """Each row is the mean of this many repetitions: some work is due only every few commands."""
 
+BULK_REPEATS = 2
+"""Repetitions for the bytecodes of a row with many commands at once. Counting bytecodes is slow."""
+
+COUNTS_BYTECODES = sys.version_info[:2] == (3, 11)
+"""Each version of Python has other bytecodes, and the limits are for this one."""
+
 IN_FLIGHT = 256
 HTTP_CONNECTIONS = 32
 
@@ -45,6 +53,8 @@ HTTP_CONNECTIONS = 32
 class Cost(msgspec.Struct, frozen=True):
     """What one repetition costs."""
 
+    bytecodes: float
+    """Executed instructions of Python; 0 unless `COUNTS_BYTECODES`."""
     calls: float
     """Calls of Python functions."""
     system_calls: float
@@ -64,6 +74,8 @@ class Measured(msgspec.Struct, frozen=True):
 
     cost: Cost
     functions: dict[str, float]
+    bytecodes: dict[str, float]
+    """By function."""
 
 
 class SteppedCluster:
@@ -157,6 +169,7 @@ def _config(node_id: int, directory: Path, settings: dict[str, Any]) -> Config:
 def _measure(process: Process, log_bytes: Callable[[], int], run: Callable[[], object], at_once: int = 1) -> Measured:
     """Run something once to warm up, and then `REPEATS` times; `at_once` is how many commands it is."""
     gc.collect()  # or the finalizers of what earlier rows have left would count
+    process.is_measured = True  # Python allocates memory when it first profiles a function
     run()
     process.reset()
     before = log_bytes()
@@ -166,12 +179,12 @@ def _measure(process: Process, log_bytes: Callable[[], int], run: Callable[[], o
             run()
     finally:
         tracemalloc.stop()
+        process.is_measured = False
     count = REPEATS * at_once
-    functions = Counter(dict(process.system_calls))
-    for code, calls in process.calls.items():
-        path = code.co_filename.rpartition("/src/")[2].rpartition("/lib/")[2]
-        functions[f"{path}:{code.co_firstlineno} {code.co_qualname}"] += calls
+    functions = {name: number / count for name, number in process.system_calls.items()}
+    functions |= _by_name(process.calls, count)
     cost = Cost(
+        bytecodes=0,
         calls=process.calls.total() / count,
         system_calls=process.system_calls.total() / count,
         wakeups=process.wakeups / count,
@@ -179,7 +192,22 @@ def _measure(process: Process, log_bytes: Callable[[], int], run: Callable[[], o
         sent_bytes=process.sent_bytes / count,
         allocated=process.allocated_bytes / count,
     )
-    return Measured(cost, {name: number / count for name, number in functions.most_common()})
+    if not COUNTS_BYTECODES:
+        return Measured(cost, functions, {})
+
+    # These are further runs, because the memory that the counting needs must not count.
+    repeats = REPEATS if at_once == 1 else BULK_REPEATS
+    bytecodes = _by_name(process.count_bytecodes(run, repeats), repeats * at_once)
+    return Measured(msgspec.structs.replace(cost, bytecodes=sum(bytecodes.values())), functions, bytecodes)
+
+
+def _by_name(numbers: Counter[CodeType], commands: int) -> dict[str, float]:
+    """Return the number for one command, by the name of the function."""
+    named: Counter[str] = Counter()
+    for code, number in numbers.items():
+        path = code.co_filename.rpartition("/src/")[2].rpartition("/lib/")[2]
+        named[f"{path}:{code.co_firstlineno} {code.co_qualname}"] += number
+    return {name: number / commands for name, number in named.items()}
 
 
 def measure_cluster(directory: Path) -> Iterator[tuple[str, Measured]]:
@@ -296,7 +324,7 @@ def measure_all() -> dict[str, Measured]:
 
 
 def main() -> None:
-    """Print the table, or where the calls of some rows come from."""
+    """Print the table, or where the bytecodes and calls of some rows come from."""
     parser = argparse.ArgumentParser(prog="python -m tests.counts", description=__doc__)
     parser.add_argument("rows", nargs="*", help="print the functions of the rows whose name starts like this")
     chosen = parser.parse_args().rows
@@ -307,9 +335,10 @@ def main() -> None:
         print(f"{row:36}" + "".join(f"{getattr(measured.cost, name):14.1f}" for name in names))
     for row, measured in rows.items():
         if any(row.startswith(start) for start in chosen):
-            print(f"\n{row}")
-            for function, number in measured.functions.items():
-                print(f"{number:10.2f}  {function}")
+            print(f"\n{'bytecodes':>10}{'calls':>10}  {row}")
+            bytecodes, calls = Counter(measured.bytecodes), Counter(measured.functions)
+            for function in sorted(bytecodes | calls, key=lambda name: (-bytecodes[name], -calls[name])):
+                print(f"{bytecodes[function]:10.1f}{calls[function]:10.2f}  {function}")
 
 
 if __name__ == "__main__":

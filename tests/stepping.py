@@ -14,7 +14,7 @@ import sys
 import threading
 import time
 import tracemalloc
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -54,6 +54,9 @@ class Process:
         self.sent_bytes = 0
         self.allocated_bytes = 0
         """Sum over all callbacks of the new memory that each needs at its peak, while `tracemalloc` runs."""
+        self.is_measured = False
+        """Whether calls and memory are counted, which makes the program several times slower."""
+        self._events: defaultdict[CodeType, list[str]] | None = None
 
     def reset(self) -> None:
         """Count from zero."""
@@ -63,6 +66,14 @@ class Process:
 
     def run(self, function: Callable[..., T], *arguments: Any) -> T:
         """Call a function and count what it costs."""
+        if self._events is not None:
+            sys.settrace(self._trace)
+            try:
+                return function(*arguments)
+            finally:
+                sys.settrace(None)
+        if not self.is_measured:
+            return function(*arguments)
         tracemalloc.reset_peak()
         before, _ = tracemalloc.get_traced_memory()
         sys.setprofile(self._count)
@@ -71,6 +82,22 @@ class Process:
         finally:
             sys.setprofile(None)
             self.allocated_bytes += tracemalloc.get_traced_memory()[1] - before
+
+    def count_bytecodes(self, run: Callable[[], object], repeats: int) -> Counter[CodeType]:
+        """Return how many instructions each function of this program executes while `run` is repeated."""
+        self._events = events = defaultdict(list)
+        for _ in range(repeats):
+            run()
+        self._events = None
+        return Counter({code: names.count("opcode") for code, names in events.items()})
+
+    def _trace(self, frame: FrameType, _event: str, _argument: Any) -> Any:
+        if frame.f_code.co_filename == __file__:
+            return None
+        frame.f_trace_lines = False
+        frame.f_trace_opcodes = True
+        note = self._events[frame.f_code].append
+        return lambda _frame, event, _argument: note(event)
 
     def _count(self, frame: FrameType, event: str, argument: Any) -> None:
         if event == "call":

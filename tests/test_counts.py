@@ -7,43 +7,47 @@ from concurrent.futures import ProcessPoolExecutor
 import msgspec
 import pytest
 
-from tests.counts import Cost, Measured, measure_all
+from tests.counts import COUNTS_BYTECODES, Cost, Measured, measure_all
 
 pytestmark = pytest.mark.xdist_group("counts")  # or each worker would measure all rows
 
 LIMITS = {
-    #                                       calls, system calls, wake-ups, log bytes, sent bytes, allocated
-    "propose":                         Cost(275,   5.2,          4,        128,       122,        24_500),
-    "propose, then a pause":           Cost(452,   11.5,         4,        128,       270,        39_400),
-    "propose 8 times, then a pause":   Cost(300,   6.1,          4,        128,       202,        25_600),
-    "propose, 256 in flight":          Cost(6.8,   0.05,         0.02,     15.5,      31.2,       2_200),
-    "propose, in a follower":          Cost(104,   5,            0,        128,       30,         7_600),
-    "query, linearizable":             Cost(204,   4,            4,        0,         60,         22_700),
-    "query, lease":                    Cost(124,   0,            4,        0,         0,          14_600),
-    "query, stale":                    Cost(105,   0,            4,        0,         0,          14_100),
-    "idle tick":                       Cost(282,   9.5,          0,        0,         200,        16_000),
-    "client's propose, in the leader": Cost(245,   7,            2,        128,       138,        21_800),
-    "client's put, in the leader":     Cost(255,   7,            0,        128,       147,        18_400),
-    "client's propose, in the client": Cost(71,    2,            0,        128,       45,         9_410),
-    "HTTP put, 32 in flight":          Cost(73,    0.2,          0.13,     38,        38,         8_140),
-    "HTTP get, 32 in flight":          Cost(58,    0.15,         0.13,     0,         2,          8_290),
-    "job, in the table":               Cost(59.3,  0,            0,        0,         0,          4_140),
-    "Walrus append, SyncEach":         Cost(27.8,  1.1,          0,        144,       0,          3_540),
-    "Walrus append, NoFsync":          Cost(1,     0,            0,        144,       0,          905),
-    "Walrus batch append, 100 B":      Cost(0.171, 0.005,        0,        109,       0,          130),
-    "Walrus batch read, 100 B":        Cost(0.0736,0.012,        0,        0,         0,          151),
-    "Walrus read, 100 B":              Cost(5,     0,            0,        0,         0,          1_340),
-    "Walrus batch append, 64 KiB":     Cost(30.5,  0.27,         0,        65_620,    0,          2_770),
-    "Walrus batch read, 64 KiB":       Cost(16.5,  1.1,          0,        0,         0,          71_600),
-    "Walrus read, 64 KiB":             Cost(20,    1,            0,        0,         0,          134_000),
+    #                                       bytecodes, calls, system calls, wake-ups, log bytes, sent bytes, allocated
+    "propose":                         Cost(12_077,    275,   5.2,          4,        128,       122,        24_500),
+    "propose, then a pause":           Cost(19_531,    452,   11.5,         4,        128,       270,        39_400),
+    "propose 8 times, then a pause":   Cost(13_208,    300,   6.1,          4,        128,       204,        25_600),
+    "propose, 256 in flight":          Cost(368,       6.8,   0.05,         0.02,     15.5,      31.2,       2_200),
+    "propose, in a follower":          Cost(3_937,     104,   5,            0,        128,       30,         7_600),
+    "query, linearizable":             Cost(8_416,     204,   4,            4,        0,         60,         22_700),
+    "query, lease":                    Cost(4_715,     124,   0,            4,        0,         0,          14_600),
+    "query, stale":                    Cost(4_367,     105,   0,            4,        0,         0,          14_100),
+    "idle tick":                       Cost(10_677,    282,   9.5,          0,        0,         202,        16_000),
+    "client's propose, in the leader": Cost(10_789,    245,   7,            2,        128,       138,        21_800),
+    "client's put, in the leader":     Cost(10_716,    255,   7,            0,        128,       147,        18_400),
+    "client's propose, in the client": Cost(2_285,     71,    2,            0,        128,       45,         9_410),
+    "HTTP put, 32 in flight":          Cost(2_255,     73,    0.2,          0.13,     38,        38,         8_140),
+    "HTTP get, 32 in flight":          Cost(1_729,     58,    0.15,         0.13,     0,         2,          8_290),
+    "job, in the table":               Cost(2_612,     59.3,  0,            0,        0,         0,          4_140),
+    "Walrus append, SyncEach":         Cost(823,       27.8,  1.1,          0,        144,       0,          3_540),
+    "Walrus append, NoFsync":          Cost(115,       1,     0,            0,        144,       0,          905),
+    "Walrus batch append, 100 B":      Cost(6.00,      0.171, 0.005,        0,        109,       0,          130),
+    "Walrus batch read, 100 B":        Cost(4.50,      0.0736,0.012,        0,        0,         0,          151),
+    "Walrus read, 100 B":              Cost(322,       5,     0,            0,        0,         0,          1_340),
+    "Walrus batch append, 64 KiB":     Cost(1_323,     30.5,  0.27,         0,        65_620,    0,          2_770),
+    "Walrus batch read, 64 KiB":       Cost(1_030,     16.5,  1.1,          0,        0,         0,          71_600),
+    "Walrus read, 64 KiB":             Cost(1_154,     20,    1,            0,        0,         0,          134_000),
 }  # fmt: skip
 """Per command, per query and per tick; `tests/counts.py` explains the columns.
 
-Calls and allocated bytes were measured, and get `ROOM`. The other columns are maximums.
+Bytecodes, calls and allocated bytes were measured, and get some room. The other columns are maximums.
+Only a release sets the measured columns anew; see CONTRIBUTING.md.
 """
 
+BYTECODE_ROOM = 1.02
+"""Bytecodes show added work that needs no further call, such as a check in a loop."""
+
 ROOM = 1.1
-"""Leaves room to extract a function or to add a check. Raise neither this factor nor the numbers that it multiplies."""
+"""For calls and allocated bytes. It leaves room to extract a function or to add a check. Do not raise it."""
 
 ALLOCATION_FACTOR = 1.06 if sys.version_info >= (3, 13) else 1.0
 """The table is for Python 3.11 and 3.12. Later versions allocate up to 6 % more bytes for the same code."""
@@ -68,9 +72,18 @@ def test_a_command_costs_no_more_than_its_limits(row: str, measured: dict[str, M
     exceeded = [
         f"{name}: {getattr(cost, name):.2f}, allowed are {getattr(limit, name):g}"
         for name in Cost.__struct_fields__
-        if getattr(cost, name) > getattr(limit, name)
+        if name != "bytecodes" and getattr(cost, name) > getattr(limit, name)
     ]
     assert not exceeded, f'{row} costs too much ({exceeded}). Run `python -m tests.counts "{row}"` to see where.'
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not COUNTS_BYTECODES, reason="the table has no bytecodes for this version of Python")
+@pytest.mark.parametrize("row", LIMITS)
+def test_a_command_runs_no_more_bytecodes_than_its_limit(row: str, measured: dict[str, Measured]) -> None:
+    """No row executes more instructions than the table allows. A count of 0 would mean that the counting is broken."""
+    bytecodes, limit = measured[row].cost.bytecodes, LIMITS[row].bytecodes * BYTECODE_ROOM
+    assert 0 < bytecodes <= limit, f'{row} costs too much. Run `python -m tests.counts "{row}"` to see where.'
 
 
 @pytest.mark.slow

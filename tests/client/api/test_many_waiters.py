@@ -58,6 +58,7 @@ class Workers:
     def cost(self, step: Callable[[], None]) -> tuple[int, int]:
         """Return the calls and the bytes of some steps."""
         process = self._cluster.processes[1]
+        process.is_measured = True
         step()
         process.reset()
         tracemalloc.start()
