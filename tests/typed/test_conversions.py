@@ -1,8 +1,12 @@
 """The state warns of a time that loses its zone, and of a member that becomes its plain value."""
 
+from datetime import UTC, datetime, timedelta, timezone
+from zoneinfo import ZoneInfo
+
 import pytest
 
 from octopii.state_machine import ClockDriver
+from octopii.typed.fields.values import DeclaredType
 from tests.typed.edits import load
 
 SOURCE = """
@@ -138,3 +142,27 @@ def test_replica_gets_the_warning():
     ClockDriver(app := cls(), on_warning=texts.append)
     app.apply(cls.store.encode())
     assert texts[0].startswith("App.held (Meeting.at): a time with a ZoneInfo")
+
+
+class Moment(datetime):
+    pass
+
+
+def outcome(convert, value):
+    """Return all that tells the results of two conversions apart."""
+    try:
+        found = convert(value)
+    except TypeError as error:
+        return str(error)
+    return repr(found), found.tzinfo is UTC, found is value
+
+
+@pytest.mark.parametrize(
+    "zone", [None, UTC, ZoneInfo("UTC"), timezone(timedelta(0), "Z"), timezone(timedelta(hours=2))]
+)
+def test_time_is_converted_as_by_the_codec(zone):
+    """A naive time and one in UTC skip the codec. They are copied all the same, because `omit_defaults` can tell."""
+    declared_type = DeclaredType(datetime, "App.at")
+    for moment in (datetime.min, datetime.max, datetime(2030, 1, 1, fold=1), Moment(2030, 1, 1)):
+        value = moment.replace(tzinfo=zone)
+        assert outcome(declared_type.convert, value) == outcome(declared_type.by_codec, value)

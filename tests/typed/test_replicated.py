@@ -146,6 +146,23 @@ def test_zone_is_refused_wherever_it_is_stored(hint):
         storing(hint, PLACES[hint](datetime(2027, 11, 20, tzinfo=ZoneInfo("Europe/London"))))
 
 
+def test_zone_is_refused_in_an_assignment_to_a_stored_record():
+    """The record keeps its time."""
+
+    class Calendar(Replicated):
+        periods: list[Period]
+
+        @command
+        def move(self) -> None:
+            self.periods[0].start = self.periods[0].start.astimezone(BERLIN)
+
+    calendar = Calendar()
+    calendar.periods.append(Period(datetime(2027, 3, 1, tzinfo=UTC)))
+    with pytest.raises(TypeError, match="would be stored as UTC"):
+        calendar.move()
+    assert calendar.periods[0].start.tzinfo is UTC
+
+
 @pytest.mark.parametrize("month", [6, 11])
 @pytest.mark.parametrize(
     "zone", [*map(ZoneInfo, ["Europe/London", "Africa/Abidjan", "Etc/GMT+5", "GMT"]), Summer(), NeedsDate()]
