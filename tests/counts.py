@@ -14,6 +14,7 @@ import tempfile
 import tracemalloc
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
+from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from types import CodeType
@@ -36,17 +37,19 @@ from octopii.version import CLUSTER_VERSION
 from octopii.walrus import Log, Walrus
 from tests.jobs.tables import Table
 from tests.stepping import Process, Scheduler, SteppedLoop
+from tests.support.orders import Address, Order, Orders, Status
 
 REPEATS = 20
 """Each row is the mean of this many repetitions: some work is due only every few commands."""
 
 BULK_REPEATS = 2
-"""Repetitions for the bytecodes of a row with many commands at once. Counting bytecodes is slow."""
+"""Repetitions of many commands at once where counting is slow: for bytecodes, and for typed calls."""
 
 COUNTS_BYTECODES = sys.version_info[:2] == (3, 11)
 """Each version of Python has other bytecodes, and the limits are for this one."""
 
 IN_FLIGHT = 256
+TYPED_IN_FLIGHT = 64
 HTTP_CONNECTIONS = 32
 
 
@@ -81,13 +84,13 @@ class Measured(msgspec.Struct, frozen=True):
 class SteppedCluster:
     """A leader with two followers, and a program that calls them; all in this thread."""
 
-    def __init__(self, scheduler: Scheduler, directory: Path, **settings: Any) -> None:
+    def __init__(
+        self, scheduler: Scheduler, directory: Path, create: Callable[[], Any] = KvStateMachine, **settings: Any
+    ) -> None:
         self.scheduler = scheduler
         self.processes = {node_id: Process(rank=node_id) for node_id in (1, 2, 3)}
         self._loops = {node_id: SteppedLoop(scheduler, process) for node_id, process in self.processes.items()}
-        self.nodes = {
-            node_id: OctopiiNode(_config(node_id, directory, settings), KvStateMachine()) for node_id in (1, 2, 3)
-        }
+        self.nodes = {node_id: OctopiiNode(_config(node_id, directory, settings), create()) for node_id in (1, 2, 3)}
         self._running = [self._loops[node_id].create_task(node._thread._main()) for node_id, node in self.nodes.items()]
         # The program around the leader has an event loop of its own, in the same process.
         self.program = SteppedLoop(scheduler, self.processes[1])
@@ -166,8 +169,10 @@ def _config(node_id: int, directory: Path, settings: dict[str, Any]) -> Config:
     )
 
 
-def _measure(process: Process, log_bytes: Callable[[], int], run: Callable[[], object], at_once: int = 1) -> Measured:
-    """Run something once to warm up, and then `REPEATS` times; `at_once` is how many commands it is."""
+def _measure(
+    process: Process, log_bytes: Callable[[], int], run: Callable[[], object], at_once: int = 1, repeats: int = REPEATS
+) -> Measured:
+    """Run something once to warm up, and then `repeats` times; `at_once` is how many commands it is."""
     gc.collect()  # or the finalizers of what earlier rows have left would count
     process.is_measured = True  # Python allocates memory when it first profiles a function
     run()
@@ -175,12 +180,12 @@ def _measure(process: Process, log_bytes: Callable[[], int], run: Callable[[], o
     before = log_bytes()
     tracemalloc.start()
     try:
-        for _ in range(REPEATS):
+        for _ in range(repeats):
             run()
     finally:
         tracemalloc.stop()
         process.is_measured = False
-    count = REPEATS * at_once
+    count = repeats * at_once
     functions = {name: number / count for name, number in process.system_calls.items()}
     functions |= _by_name(process.calls, count)
     cost = Cost(
@@ -196,7 +201,7 @@ def _measure(process: Process, log_bytes: Callable[[], int], run: Callable[[], o
         return Measured(cost, functions, {})
 
     # These are further runs, because the memory that the counting needs must not count.
-    repeats = REPEATS if at_once == 1 else BULK_REPEATS
+    repeats = repeats if at_once == 1 else BULK_REPEATS
     bytecodes = _by_name(process.count_bytecodes(run, repeats), repeats * at_once)
     return Measured(msgspec.structs.replace(cost, bytecodes=sum(bytecodes.values())), functions, bytecodes)
 
@@ -265,6 +270,33 @@ def measure_http(cluster: SteppedCluster) -> Iterator[tuple[str, Measured]]:
     cluster.call(cluster.program, *(each.close() for each in connections))
 
 
+def measure_typed(directory: Path) -> Iterator[tuple[str, Measured]]:
+    """Count what the calls of a `Replicated` class cost the leader, with their caller. "bulk" is 64 in flight."""
+    scheduler, time = Scheduler(), datetime(2027, 1, 2, 3, 4, 5, tzinfo=UTC)
+    with scheduler.installed(), contextlib.closing(SteppedCluster(scheduler, directory, Orders)) as cluster:
+        call = cluster.nodes[1].call
+        orders = [
+            Order(number, 1, Status.OPEN, time, Address("Main Street", "Leeds")) for number in range(TYPED_IN_FLIGHT)
+        ]
+        calls: dict[str, Callable[[Order], Awaitable[object]]] = {
+            "typed: store a record": lambda order: call(Orders.place, order),
+            "typed: write a number": lambda order: call(Orders.add_item, order.number),
+            "typed: write a time": lambda order: call(Orders.postpone, order.number),
+            "typed: return a record": lambda order: call(Orders.ship, order.number),
+            "typed: query a number": lambda order: call(Orders.item_count, order.number),
+            "typed: query a record": lambda order: call(Orders.order, order.number),
+        }
+
+        def run(row: str, at_once: int) -> None:
+            cluster.call(cluster.program, *map(calls[row], orders[:at_once]))
+
+        measure = partial(_measure, cluster.processes[1], cluster.log_bytes)
+        for row in calls:
+            yield f"{row}, bulk", measure(partial(run, row, TYPED_IN_FLIGHT), TYPED_IN_FLIGHT, BULK_REPEATS)
+        for row in ("typed: return a record", "typed: query a record"):
+            yield row, measure(partial(run, row, 1))
+
+
 def measure_walrus(directory: Path) -> Iterator[tuple[str, Measured]]:
     """Count what an append of 100 bytes costs, and what each entry of a batch costs."""
     for schedule in (SyncEach(), NoFsync()):
@@ -320,7 +352,8 @@ def measure_all() -> dict[str, Measured]:
     # The memory of this process and of its host must not decide when a node measures it.
     steady = dict.fromkeys(("NEAR_PART", "GROWTH_BYTES", "SYSTEM_GROWTH", "SYSTEM_SECONDS"), math.inf)
     with tempfile.TemporaryDirectory() as directory, mock.patch.multiple(process_memory, **steady):
-        return dict([*measure_cluster(Path(directory)), *measure_walrus(Path(directory)), *measure_jobs()])
+        path = Path(directory)
+        return dict([*measure_cluster(path), *measure_typed(path / "typed"), *measure_walrus(path), *measure_jobs()])
 
 
 def main() -> None:
