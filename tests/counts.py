@@ -6,6 +6,7 @@ numbers are exact and do not depend on the machine or its load. `tests/test_coun
 
 import argparse
 import contextlib
+import contextvars
 import gc
 import itertools
 import math
@@ -353,7 +354,9 @@ def measure_all() -> dict[str, Measured]:
     steady = dict.fromkeys(("NEAR_PART", "GROWTH_BYTES", "SYSTEM_GROWTH", "SYSTEM_SECONDS"), math.inf)
     with tempfile.TemporaryDirectory() as directory, mock.patch.multiple(process_memory, **steady):
         path = Path(directory)
-        return dict([*measure_cluster(path), *measure_typed(path / "typed"), *measure_walrus(path), *measure_jobs()])
+        parts = measure_cluster(path), measure_typed(path / "typed"), measure_walrus(path), measure_jobs()
+        # A real thread begins with an empty context. A variable that some import has set makes typed calls cost more.
+        return contextvars.Context().run(dict, itertools.chain(*parts))
 
 
 def main() -> None:
