@@ -10,7 +10,7 @@ the receiver can detect duplicates. In production, `octopii worker background_jo
 import asyncio
 import tempfile
 
-from octopii import CommandError, Config, OctopiiNode, TypedStateMachine, Worker, command, current_job, task
+from octopii import CommandError, Config, OctopiiNode, Replicated, Worker, command, current_job, task
 
 
 @task(retries=5, backoff=0.1, timeout=60, queue="mail")
@@ -22,7 +22,7 @@ def send_receipt(order: int) -> str:
     return f"sent the receipt of order {order} in attempt {job.attempt}"  # with job.id as its Message-ID
 
 
-class Shop(TypedStateMachine, transactional=True):
+class Shop(Replicated):
     """Sells what it has."""
 
     left: int = 1

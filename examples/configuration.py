@@ -11,7 +11,7 @@ import asyncio
 import contextlib
 import tempfile
 
-from octopii import CommandError, Config, OctopiiNode, TypedStateMachine, command, query
+from octopii import CommandError, Config, OctopiiNode, Replicated, command, query
 
 addresses = ["127.0.0.1:5091", "127.0.0.1:5092", "127.0.0.1:5093"]
 
@@ -24,7 +24,7 @@ class Conflict(CommandError):
         self.revision = revision
 
 
-class Settings(TypedStateMachine, transactional=True):
+class Settings(Replicated):
     """Values by name, each with the revision of its last change."""
 
     errors = (Conflict,)

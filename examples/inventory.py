@@ -8,10 +8,10 @@ The README shows how to start three servers.
 
 import asyncio
 
-from octopii import CommandError, Config, OctopiiNode, TypedStateMachine, command, query
+from octopii import CommandError, Config, OctopiiNode, Replicated, command, query
 
 
-class Inventory(TypedStateMachine, transactional=True):
+class Inventory(Replicated):
     """The number of pieces of each item."""
 
     stock: dict[str, int]  # annotated attributes are the replicated state

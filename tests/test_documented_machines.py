@@ -39,11 +39,12 @@ IN_A_FILE = "Ledger"
 def find_classes():
     """Return the source and the name of each class, by its place."""
     sources = {str(block): block.text for block in BLOCKS if block.language in ("python", "py")}
-    sources |= {str(path.relative_to(ROOT)): path.read_text("utf-8") for path in sorted(ROOT.glob("examples/**/*.py"))}
+    programs = [*ROOT.glob("examples/*.py"), *ROOT.glob("examples/demo/*.py")]  # the project has its own such test
+    sources |= {str(path.relative_to(ROOT)): path.read_text("utf-8") for path in sorted(programs)}
     found = {}
     for place, source in sources.items():
         for name, bases in re.findall(r"(?m)^ *class (\w+)\((.*?)\):", source):
-            if "StateMachine" in bases or f"{place}:{bases}" in found:
+            if "StateMachine" in bases or "Replicated" in bases or f"{place}:{bases}" in found:
                 found[f"{place}:{name}"] = (source, name)
     return found
 

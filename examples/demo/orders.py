@@ -10,7 +10,7 @@ import zlib
 
 import msgspec
 
-from octopii import CommandError, TypedStateMachine, command, query
+from octopii import CommandError, Replicated, command, query
 
 
 class Order(msgspec.Struct, frozen=True, array_like=True):
@@ -35,7 +35,7 @@ class Audit(msgspec.Struct, frozen=True):
     checksum: int
 
 
-class OrderBook(TypedStateMachine, transactional=True):
+class OrderBook(Replicated):
     """All orders, oldest first."""
 
     book: list[Order]
