@@ -35,6 +35,9 @@ RECIPES = (
 )
 """The pages about a cluster on three hosts. `tests/cli/test_operations.py` runs their commands."""
 
+PROJECT_README = "examples/metering/README.md"
+"""Its commands need the project's files. `tests/test_example_project.py` runs them."""
+
 _FENCE = re.compile(r"^([ >]*)(`{3,}|~{3,}) *(\S*)[^\n]*\n(.*?)^\1\2 *$", re.DOTALL | re.MULTILINE)
 
 
@@ -81,4 +84,4 @@ def can_run(command: str) -> bool:
 def runs_in_a_shell(block: Block) -> bool:
     """Whether `tests/integration/test_shell_blocks.py` runs it. The pages in `own_tests` need more than a shell."""
     own_tests = (*RECIPES, "docs/data.md", "docs/deploy.md", "docs/deploy-reference.md", "docs/django.md")
-    return block.page not in own_tests and any(map(can_run, block.commands))
+    return block.page not in (*own_tests, PROJECT_README) and any(map(can_run, block.commands))

@@ -29,6 +29,8 @@ TESTED_BY = {
         "client.election": "test_the_readme_s_three_processes_serve_its_client",
         "from inventory import": "test_the_readme_s_three_processes_serve_its_client",
     },
+    "examples/metering/README.md": {"ruff check": "test_the_project_passes_its_own_checks"}
+    | dict.fromkeys(("octopii dev", "curl"), "test_the_project_runs_as_its_readme_says"),
     "docs/sql-reference.md": {
         "def create_metadata_engine": "test_airflow_hooks_of_the_manual_ignore_the_url_of_the_file",
         "import peewee": "test_libraries_of_the_manual_write_to_the_cluster",

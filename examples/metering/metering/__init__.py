@@ -1,0 +1,1 @@
+"""Usage metering with quotas and monthly invoices."""
