@@ -27,6 +27,7 @@ from octopii.typed import Method, TypedStateMachine
 from octopii.typed.calls.arguments import resolve_signature
 from octopii.typed.encoding.codec import Codec
 from octopii.typed.encoding.hints import Conversion, annotate, type_nodes
+from octopii.typed.encoding.pydantic_fields import field_hint, has_constraints
 from octopii.typed.encoding.pydantic_models import Model, by_field_name
 from octopii.typed.encoding.records import Record
 from octopii.typed.encoding.stored_types import StoredType, Translator
@@ -165,7 +166,8 @@ def _calls(
     for name, hint in method.parameters.items():
         given = values.get(f"{method.name}.{name}", values.get(name))
         try:
-            arguments[name] = _arguments(hint, prefer) if given is None else given
+            constrained = field_hint(hint, (), {}) if has_constraints(hint) else hint
+            arguments[name] = _arguments(constrained, prefer) if given is None else given
         except TypeError as error:
             raise TypeError(f"{method.name}(): no strategy for {name}, pass one in `values`: {error}") from None
     return st.fixed_dictionaries(arguments).map(lambda chosen: method.encode(**chosen))
