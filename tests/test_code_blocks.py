@@ -49,9 +49,10 @@ TESTED_BY = {
     }
     | dict.fromkeys(("class Stocktaking", "workload=Stocktaking"), "test_the_manual_s_simulation_passes"),
     "docs/django.md": dict.fromkeys(
-        ("INSTALLED_APPS", "manage.py migrate", ".restore db", "django.tasks import", "@octopii.task"),
+        ("INSTALLED_APPS", "manage.py octopii_worker", ".restore db", "django.tasks import", "@octopii.task"),
         "test_a_project_moves_in_from_sqlite",
     )
+    | {"octopii lock": "test_a_data_migration_runs_once_if_three_hosts_start_together"}
     | {"octopii dev": "test_octopii_dev_runs_a_project", ".backup": "test_a_restore_in_dbshell_removes_newer_rows"},
     "docs/backups.md": dict.fromkeys(
         ("kv put", "--restore s3:", "history s3:", "before.backup"), "test_the_commands_of_the_page_on_backups_work"

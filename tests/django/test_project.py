@@ -27,13 +27,15 @@ from tests.cli.processes import invoke
 from tests.django.project.parts import Both
 from tests.documents import blocks
 from tests.node.cluster import free_addresses
+from tests.support.processes import OCTOPII
 from tests.waiting import wait_long
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
 
 HAS_TASKS = django.VERSION >= (6, 0)
 SETTINGS, DJANGO_TASKS, OWN_TASKS = blocks("docs/django.md", "py")
-MIGRATE, WORKER, DEV, RESTORE, BACKUP, REPLACE = "".join(blocks("docs/django.md", "sh")).splitlines()
+LOCKED_MIGRATE, WORKER, DEV, RESTORE, BACKUP, REPLACE = "".join(blocks("docs/django.md", "sh")).splitlines()
+MIGRATE = "python manage.py migrate"
 
 CERTIFICATES = ["init", *(f"issue node-{each} --host 127.0.0.1" for each in (1, 2, 3)), "issue client-web --role write"]
 
@@ -52,6 +54,14 @@ DATABASES["copy"] = {**DATABASES["second"]}
 DATABASES["apart"] = {**DATABASES["second"], "TEST": {"NAME": "apart"}}
 """
 
+DATA_MIGRATION = """
+from django.db import migrations
+
+class Migration(migrations.Migration):
+    dependencies = [("shop", "0001_initial")]
+    operations = [migrations.RunSQL("UPDATE shop_order SET item = item || ' migrated'")]
+"""
+
 
 class Project:
     """A copy of the project, at first on SQLite."""
@@ -68,10 +78,11 @@ class Project:
             file.write(f"DATABASES['default']['OPTIONS'] = {options | {'timeout': 60}!r}\n")
 
     def _command(self, line):
-        return [sys.executable, *shlex.split(line)[1:]]
+        programs = {"python": sys.executable, "octopii": OCTOPII}
+        return [programs.get(word, word) for word in shlex.split(line)]
 
     def run(self, line, *, code=0):
-        """Run a command that begins with `python`, and return its output."""
+        """Run a command that begins with `python` or `octopii`, and return its output."""
         options = {"cwd": self.directory, "env": self.environment, "capture_output": True, "text": True}
         ran = subprocess.run(self._command(line), timeout=300, check=False, **options)
         assert ran.returncode == code, ran.stdout + ran.stderr
@@ -205,6 +216,27 @@ def test_a_project_moves_in_from_sqlite(project, octopii_cluster):
     project.run(f'python manage.py shell -c "from shop.tasks import *; {enqueue}"')
     with project.running(f"{WORKER} --processes 1"):
         wait_for_receipts(cluster.client, 1)
+
+
+def test_a_data_migration_runs_once_if_three_hosts_start_together(project, octopii_cluster):
+    """Each host runs the command of the manual. Without its lock, each would plan the migration and apply it."""
+    cluster = octopii_cluster(DjangoSqlite, nodes=1, election_timeout=1.0)
+    project.use(cluster.addresses[1])
+    project.environment["OCTOPII_CLUSTER"] = cluster.addresses[1]
+    project.run(MIGRATE)
+    database = sql.connect(cluster.client, autocommit=True)
+    database.execute("INSERT INTO shop_order (item, has_receipt, at) VALUES ('order', 0, '2027-01-01')")
+    (project.directory / "shop/migrations/0002_data.py").write_text(DATA_MIGRATION)
+    with ThreadPoolExecutor(3) as hosts:
+        list(hosts.map(project.run, [LOCKED_MIGRATE] * 3))
+    assert database.execute("SELECT item FROM shop_order").fetchall() == [("order migrated",)]
+
+
+def test_more_ids_than_parameters_work_as_the_manual_says(project, octopii_cluster):
+    """A list of 32,767 ids is refused, and each remedy gets all rows."""
+    project.use(octopii_cluster(DjangoSqlite, nodes=1, election_timeout=1.0).addresses[1])
+    project.run(f"{MIGRATE} auth")
+    project.run('python manage.py shell -c "import many_ids"')
 
 
 @pytest.mark.parametrize(("setting", "count"), [("HOST='127.0.0.1'", 1), ("PORT=1", 1), ("", 0)])
