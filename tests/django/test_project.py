@@ -227,8 +227,12 @@ def test_a_data_migration_runs_once_if_three_hosts_start_together(project, octop
     database = sql.connect(cluster.client, autocommit=True)
     database.execute("INSERT INTO shop_order (item, has_receipt, at) VALUES ('order', 0, '2027-01-01')")
     (project.directory / "shop/migrations/0002_data.py").write_text(DATA_MIGRATION)
-    with ThreadPoolExecutor(3) as hosts:
-        list(hosts.map(project.run, [LOCKED_MIGRATE] * 3))
+    # This transaction keeps the first host from finishing before the others have started.
+    with ThreadPoolExecutor(3) as hosts, sql.connect(cluster.client, transactions="locking") as writer:
+        writer.execute("DELETE FROM shop_order WHERE id = 0")
+        outputs = hosts.map(project.run, [LOCKED_MIGRATE] * 3)
+        wait_long(lambda: sum(len(lock.waiters) for lock in cluster.client.list_locks()) == 3)
+    assert sum("Applying shop.0002_data" in output for output in outputs) == 1
     assert database.execute("SELECT item FROM shop_order").fetchall() == [("order migrated",)]
 
 
