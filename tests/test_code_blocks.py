@@ -76,7 +76,8 @@ TESTED_BY = {
     "docs/backups-reference.md": {
         "copy-of-node-1": "test_a_disk_snapshot_is_restored",
         "before.db": "test_lost_rows_are_copied_from_a_file",
-    },
+    }
+    | dict.fromkeys(("is_vip", "club:Club"), "test_an_old_backup_is_restored_once_its_migration_has_defaults"),
     "docs/data.md": {"import csv": "test_an_interrupted_import_can_be_repeated"}
     | dict.fromkeys(("octopii history", "--until", "Shop.correct"), "test_a_wrong_value_is_traced_and_corrected")
     | dict.fromkeys(("Shop.erase", "filler", "octopii compact", "rm -r"), "test_a_customer_is_erased_under_writes"),
@@ -162,12 +163,14 @@ TESTED_BY = {
     ),
     "docs/index.md": {"# flags.py": "test_the_parts_of_web_applications_work"},
     "docs/security.md": {
+        "pkcs12": "test_a_browser_s_certificate_opens_the_view_of_the_state_machine",
         "revoke node-3": "test_a_leaked_key_is_replaced_and_expired_certificates_are_renewed",
         "certs renew": "test_a_leaked_key_is_replaced_and_expired_certificates_are_renewed",
     }
     | dict.fromkeys(("certs show", "node-9", "revoke client-web"), "test_planned_work_goes_by_the_recipes"),
     "docs/security-reference.md": {
         "tls_clients =": "test_the_settings_for_another_authority_are_valid",
+        "--no-block": "test_tls_is_turned_on_in_a_running_cluster",
         "both.pem": "test_the_authority_is_rotated",
     },
     "docs/simulation.md": {

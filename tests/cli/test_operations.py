@@ -113,6 +113,41 @@ def test_the_routes_of_the_status_page_can_be_called(tmp_path: Path) -> None:
             subprocess.run([curl, "--fail", "--noproxy", "*", *request[1:]], check=True, timeout=TIMEOUT_SECONDS)
 
 
+def test_a_browser_s_certificate_opens_the_view_of_the_state_machine(deployment: Deployment) -> None:
+    """The refusal that the tab shows names the recipe, and the route behind the tab accepts the recipe's file."""
+    require("openssl")
+    deployment.serve_http(1)
+    deployment.type("systemctl restart octopii")
+    request = "curl --silent --cacert certs/ca.pem https://10.0.0.1:8001/v1/state-machine"
+    section = "Give a browser a certificate"
+    assert f"'{section}' in docs/security.md" in json.loads(deployment.type(request))["detail"]
+
+    (recipe,) = blocks("security", section, "sh")
+    deployment.type(recipe.replace("-export", "-export -passout pass:secret"))  # it would ask on the terminal
+    assert "KvStateMachine" in deployment.type(f"{request} --fail --cert-type P12 --cert ann.p12:secret")
+
+
+def test_tls_is_turned_on_in_a_running_cluster(tmp_path: Path, certificates: Path) -> None:
+    """The cluster keeps its data. As the page warns, a call with an earlier idempotency key is applied again."""
+    with contextlib.closing(Deployment(tmp_path, certificates, "operations")) as deployment:
+        with_tls = {path: path.read_text() for path in map(deployment.settings, (1, 2, 3))}
+        for path, text in with_tls.items():
+            path.write_text(re.sub(r"(?m)^tls_.*", "", text) + "insecure = true\n")
+        for host in (1, 2, 3):
+            deployment.start(host)
+        with BlockingClient(deployment.environment["OCTOPII_CLUSTER"], timeout=TIMEOUT_SECONDS) as client:
+            client.propose("SET colour green", idempotency_key="first")
+            client.propose("SET colour blue")
+
+        for path, text in with_tls.items():
+            path.write_text(text)
+        deployment.follow("security-reference", "Turn TLS on")
+        deployment.wait_until_all_ready()
+        assert deployment.run("query", "GET colour") == b"blue"
+        deployment.run("propose", "--idempotency-key", "first", "SET colour green")
+        assert deployment.run("query", "GET colour") == b"green"
+
+
 def test_the_authority_is_rotated(deployment: Deployment) -> None:
     """Running nodes accept both authorities during the rotation, and only the new one after it."""
     old, new = (deployment.directory / name for name in ("certs", "new-certs"))

@@ -21,6 +21,7 @@ PACKAGES = {
     "mkfs.ext4": "e2fsprogs",
     "mkfs.xfs": "xfsprogs",
     "nginx": "nginx",
+    "openssl": "openssl",
     "pgrep": "procps",
     "sqlite3": "sqlite3",
     "systemd-analyze": "systemd",
