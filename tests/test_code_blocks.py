@@ -68,10 +68,7 @@ TESTED_BY = {
         ),
         "test_a_backup_is_restored",
     )
-    | dict.fromkeys(
-        ("data /backup/survivor", "--restore /backup/survivor"),
-        "test_a_new_cluster_continues_with_the_data_of_the_last_node",
-    )
+    | {"/backup/survivor": "test_a_new_cluster_continues_with_the_data_of_the_last_node"}
     | {"/backup/archived": "test_an_archive_that_is_newer_than_the_last_node_is_chosen"},
     "docs/backups-reference.md": {
         "copy-of-node-1": "test_a_disk_snapshot_is_restored",

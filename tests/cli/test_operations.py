@@ -335,10 +335,16 @@ def test_a_wiped_node_is_refused(deployment: Deployment) -> None:
 
 def restore(deployment: Deployment, file: str) -> None:
     """Follow the steps of a restore after the choice of the file."""
-    on_every_host, *start = blocks("backups", "Restore a backup", "sh")
+    on_every_host, _ = blocks("backups", "Restore a backup", "sh")
     for host in (3, 2, 1):
         deployment.type(f"# On host {host}\n{on_every_host}")
-    deployment.type("".join(start).replace("octopii-monday", file))
+    start_restored(deployment, file)
+
+
+def start_restored(deployment: Deployment, file: str) -> None:
+    """Follow the steps of a restore on hosts that have no data directory."""
+    _, start = blocks("backups", "Restore a backup", "sh")
+    deployment.type(start.replace("octopii-monday", file))
 
 
 def test_a_backup_is_restored(deployment: Deployment) -> None:
@@ -373,6 +379,7 @@ def test_a_new_cluster_continues_with_the_data_of_the_last_node(deployment: Depl
     for lost in (2, 3):
         deployment.lose(lost)
     deployment.follow("backups", "Loss of a majority")
+    start_restored(deployment, "survivor")
     assert deployment.run("query", "--timeout", TIMEOUT_SECONDS, "GET colour") == b"green"
     assert deployment.run("propose", "SET colour blue") == b"OK"
 
@@ -380,7 +387,7 @@ def test_a_new_cluster_continues_with_the_data_of_the_last_node(deployment: Depl
 def test_an_archive_that_is_newer_than_the_last_node_is_chosen(tmp_path: Path, certificates: Path) -> None:
     """The remaining node has missed a write. The page's rule chooses the export of the archive, which has it."""
     archive = str(tmp_path / "archive")
-    export_node, export_archive, start = blocks("backups", "Loss of a majority", "sh")
+    export_node, export_archive = blocks("backups", "Loss of a majority", "sh")
     with contextlib.closing(Deployment(tmp_path, certificates, "operations")) as deployment:
         for host in (1, 2, 3):
             deployment.unit_options[host] = ["--archive", archive]
@@ -395,7 +402,7 @@ def test_an_archive_that_is_newer_than_the_last_node_is_chosen(tmp_path: Path, c
         exports = re.findall(r"(\w+): .* entry (\d+) of term (\d+)", printed)
         chosen, _, _ = max(exports, key=lambda each: (int(each[2]), int(each[1])))
         assert (len(exports), chosen) == (2, "archived")
-        deployment.type(start.replace("survivor", chosen))
+        start_restored(deployment, chosen)
         assert deployment.run("query", "--timeout", TIMEOUT_SECONDS, "GET colour") == b"red"
 
 
