@@ -186,7 +186,7 @@ def test_an_example_of_the_log_runs(call: str, tmp_path, monkeypatch) -> None:
 def test_the_example_of_a_migration_converts_a_snapshot() -> None:
     """Euros become cents."""
 
-    class Wallet(octopii.TypedStateMachine, transactional=True):
+    class Wallet(octopii.Replicated):
         euros: int = 3
 
     wallet = asyncio.run(run_example("migrates"))["Wallet"]()

@@ -2,7 +2,7 @@
 
     class OutOfStock(CommandError): ...
 
-    class Inventory(TypedStateMachine, transactional=True):
+    class Inventory(Replicated):
         errors = (OutOfStock,)                         # callers get these exceptions as they are
 
         stock: dict[str, int] = {}            # annotated attributes are the state, and saved in snapshots
@@ -24,7 +24,7 @@ The state consists of the attributes that the class body annotates. Dicts, lists
 sets and deques that the class body declares start empty, and its other fields need a default. A class with its own
 `snapshot` and `restore` may keep any other attributes, unless it is transactional.
 
-With `transactional=True`, a command that raises has changed nothing. Between two commands, the state is exactly what a
+In a `Replicated` class, a command that raises has changed nothing. Between two commands, the state is exactly what a
 snapshot would restore, so a restored replica gives the same results as one that never stopped. The manual's page
 "Typed state" lists the supported types, and `octopii.typed.tracking` explains how writes are noticed.
 
