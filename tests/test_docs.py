@@ -24,6 +24,9 @@ from tests.sampling import representatives
 MAX_PATH_WORDS = 20_000
 """A newcomer can read this much in an afternoon."""
 
+MAX_TRAPS = 10
+"""A longer list warns of nothing."""
+
 _LINK = re.compile(r"\]\(([^)#]*)(?:#([^)]*))?\)")
 
 _FIRST_SIMULATION = blocks("docs/simulation.md", "python")[0]  # has a test of its own
@@ -156,6 +159,12 @@ def test_the_path_to_production_is_short() -> None:
     pages = _pages_of_the_path("README.md")
     words = {page: len((ROOT / f"docs/{page}.md").read_text(encoding="utf-8").split()) for page in pages}
     assert 0 < sum(words.values()) <= MAX_PATH_WORDS, f"move a topic to a reference page: {words}"
+
+
+def test_the_list_of_traps_is_short() -> None:
+    """A new hazard is repaired, or takes the place of a less likely one."""
+    section = (ROOT / "docs/guarantees.md").read_text(encoding="utf-8").split("\n## Traps\n")[1].split("\n## ")[0]
+    assert 0 < len(re.findall(r"(?m)^(?:\d+\.|-) ", section)) <= MAX_TRAPS
 
 
 def test_the_path_to_production_comes_first_in_the_navigation() -> None:

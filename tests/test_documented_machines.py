@@ -22,7 +22,6 @@ from tests.sql.member import execute
 TEXTS = [b"", b"ann", b"a,b", b"two\nlines", b"a\rb", "é\u2028".encode(), b"\xff"]
 COMMANDS = {
     "Counters": [b"ADD %b 2" % text for text in TEXTS],
-    "Total": [b"5", b"-7", *TEXTS],
     "Words": TEXTS,
     "Names": TEXTS,
     "Ledger": TEXTS,

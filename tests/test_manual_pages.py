@@ -5,7 +5,7 @@ import contextlib
 import re
 import sqlite3
 import sys
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, date, datetime, timedelta
 from pathlib import Path
 from types import ModuleType
 from unittest import mock
@@ -13,6 +13,7 @@ from unittest import mock
 import pytest
 
 from octopii import BlockingWorker, Client, Retry
+from octopii.testing import ManualClock
 from octopii.testing.cluster import LocalCluster
 from tests.cli.processes import invoke
 from tests.documents import IN_ONE_PROCESS, blocks
@@ -166,3 +167,27 @@ def test_auction_of_the_guide_closes_a_lot_at_its_date(octopii_cluster, monkeypa
         cluster.client.call(auction.Auction.offer, "vase", ends)
         wait_until(lambda: not cluster.client.call(auction.Auction.is_open, "vase"))
         assert datetime.now(UTC) >= ends
+
+
+def test_lottery_of_the_guide_stores_the_local_date():
+    """March has begun in Berlin, but not in UTC."""
+    lottery = module_of("docs/guide.md", "lottery", "class Lottery").Lottery()
+    lottery.use_clock(clock := ManualClock())
+    clock.set(datetime(2027, 2, 28, 23, 30, tzinfo=UTC).timestamp())
+    lottery.draw(["ann"])
+    assert lottery.winners == {date(2027, 3, 1): "ann"}
+
+
+def test_observer_of_the_page_on_clients_gets_the_current_result(octopii_cluster):
+    """It needs no command for that."""
+    settings = module_of("docs/clients-reference.md", "settings", "class Settings")
+    cluster = octopii_cluster(settings.Settings, nodes=1)
+    pool = mock.Mock(**{"resize.side_effect": InterruptedError})
+
+    async def main():
+        async with cluster.async_client() as client:
+            await settings.follow(client, pool)
+
+    with pytest.raises(InterruptedError):
+        asyncio.run(main())
+    pool.resize.assert_called_once_with(10)
