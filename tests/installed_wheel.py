@@ -20,6 +20,9 @@ from tests.integration.page_scripts import run_script, script_from_page, script_
 
 (EXTRAS,) = re.findall(r"pip install '\.(\[.+\])'", "".join(blocks("README.md", "sh")))
 
+(GIT_URL,) = re.findall(r"`octopii\S+ @ (git\+\S+)`", (ROOT / "README.md").read_text(encoding="utf-8"))
+"""The README's URL for a requirements.txt. It has a host, because an older pip wants one after a package's name."""
+
 WITHOUT_EXTRAS = """
 import subprocess
 
@@ -133,8 +136,8 @@ def main(pythons: list[str]) -> None:
     for python in pythons:
         try_installation(python, wheel.as_uri())
     head = subprocess.check_output(["git", "rev-parse", "HEAD"], cwd=ROOT, text=True).strip()
-    url = ROOT.as_uri().replace("file://", "file://localhost", 1)  # an older pip wants a host after a package's name
-    try_installation(pythons[0], f"git+{url}@{head}")
+    url = GIT_URL.replace("/path/to/octopii", ROOT.as_uri().removeprefix("file://"))
+    try_installation(pythons[0], f"{url}@{head}")
 
 
 if __name__ == "__main__":

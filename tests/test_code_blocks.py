@@ -26,6 +26,7 @@ TESTED_BY = {
     },
     "README.md": {
         "INSTALLED_APPS": "test_the_readme_has_the_settings_of_the_page_on_django",
+        "kill -9 of node": "test_the_output_of_the_demo_in_the_readme_has_the_words_of_its_code",
         "client.election": "test_the_readme_s_three_processes_serve_its_client",
         "from inventory import": "test_the_readme_s_three_processes_serve_its_client",
     },
@@ -249,6 +250,14 @@ def test_the_log_output_on_the_page_has_the_words_of_the_code() -> None:
     code = "".join(path.read_text(encoding="utf-8") for path in ROOT.glob("src/octopii/replica/**/*.py"))
     (output,) = [text for text in blocks("docs/monitoring.md", "text") if " INFO " in text]
     parts = [part.strip() for line in output.splitlines() for part in re.split(r"[\d.:;]+", line.split(": ", 1)[1])]
+    assert [part for part in parts if part not in code] == []
+
+
+def test_the_output_of_the_demo_in_the_readme_has_the_words_of_its_code() -> None:
+    """The words between the numbers of each line are in the program of the demo."""
+    code = (ROOT / "examples/demo/kill_the_leader.py").read_text(encoding="utf-8")
+    (output,) = blocks("README.md", "text")
+    parts = [part.strip() for part in re.split(r"[\d.]+ s  |\d[\d,.]*|\n", output)]
     assert [part for part in parts if part not in code] == []
 
 
