@@ -82,9 +82,10 @@ def commands_for(cls):
 
 def small_values(info):
     """Let commands meet the keys of earlier commands."""
-    return {msgspec.inspect.StrType: st.sampled_from(["apple", "ann"]), msgspec.inspect.IntType: st.integers(0, 2)}.get(
-        type(info)
-    )
+    if isinstance(info, msgspec.inspect.IntType):
+        lowest = info.ge or 0
+        return st.integers(lowest, lowest + 2)
+    return st.sampled_from(["apple", "ann"]) if isinstance(info, msgspec.inspect.StrType) else None
 
 
 @pytest.mark.integration
