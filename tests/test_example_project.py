@@ -13,7 +13,7 @@ import pytest
 
 from octopii import Config
 from tests.cli.dev_process import Dev, is_reachable
-from tests.documents import BLOCKS, PROJECT_README, ROOT
+from tests.documents import BLOCKS, PROJECT_README, ROOT, blocks
 from tests.integration.software import require
 from tests.node.cluster import free_addresses
 from tests.support.processes import OCTOPII
@@ -93,6 +93,17 @@ def test_ruff_bans_the_system_s_time_and_randomness_only_in_the_class(project):
     for name in ("invoices.py", "meter.py"):
         for row, remedy in enumerate(MISTAKES.values(), 1):
             assert remedy in banned[name, row]
+
+
+@pytest.mark.integration
+def test_the_guide_s_lines_for_ruff_find_mistakes_only_in_the_class(tmp_path):
+    """They work on their own."""
+    (tmp_path / "pyproject.toml").write_text(*blocks("docs/guide.md", "toml"))
+    for name in ("inventory.py", "tasks.py"):
+        (tmp_path / name).write_text("\n".join(MISTAKES))
+    findings = json.loads(run("ruff check --output-format json", tmp_path, status=1))
+    banned = {(Path(each["filename"]).name, each["location"]["row"]) for each in findings if each["code"] == "TID251"}
+    assert banned == {("inventory.py", row) for row in range(1, len(MISTAKES) + 1)}
 
 
 def test_the_project_s_modules_import_only_those_above_them_in_the_readme():
