@@ -299,6 +299,11 @@ class FromRecord(Replicated):
     value: Key = Key()
 
 
+class Shadowing(Replicated):
+    value: str = str(uuid.uuid4())
+    uuid: str = ""
+
+
 class Inherited(FromDefault):
     def __init__(self, name="shop"):
         pass
@@ -308,7 +313,9 @@ class Overridden(FromDefault):
     value = f"key-{uuid.uuid4()}"
 
 
-@pytest.mark.parametrize("cls", [FromInit, FromModel, FromDefault, FromClock, FromRecord, Inherited, Overridden])
+@pytest.mark.parametrize(
+    "cls", [FromInit, FromModel, FromDefault, FromClock, FromRecord, Shadowing, Inherited, Overridden]
+)
 def test_generated_initial_value_is_refused_each_time(cls):
     """The message names the field and the remedy."""
     for _ in range(2):
@@ -337,6 +344,7 @@ def test_generated_value_is_refused_after_a_call_with_arguments():
 
 
 IDS = itertools.count(1)
+next_known_brand = IDS.__next__
 
 
 def test_constant_initial_values_pass():
@@ -348,6 +356,8 @@ def test_constant_initial_values_pass():
         sizes: frozenset[str] = frozenset("SML")
         most: int = max(limit, 1)
         first: int = next(IDS)
+        root: Key = Key(str(next(IDS)))
+        brand: int = next_known_brand()
         path: str = os.environ.get("PATH", secrets.token_hex())
         keys: list[Key]
 

@@ -12,7 +12,7 @@ from octopii.sim.nemesis.rebuilding import create_backup
 from octopii.version import CLUSTER_VERSION, REFUSALS_VERSION
 from tests.replica.calls.activation import WRAPPERS, restored
 from tests.replica.deploy.rollouts import active, restart, roll, states
-from tests.replica.deploys import deploy, halted, result, running, take_snapshots, warnings
+from tests.replica.deploys import add_learner, deploy, halted, result, running, take_snapshots, warnings
 
 
 @cache
@@ -183,6 +183,19 @@ def test_cluster_without_rolling_deploys_logs_steps_that_turn_it_on(caplog):
     cluster.world.run_until(lambda: states(cluster) == ["active"] * 3)
     assert roll(cluster, "c", Strict, rolling_deploys=None) == 0
     assert active(cluster).startswith("c")
+
+
+@pytest.mark.slow
+def test_node_that_joins_a_cluster_without_rolling_deploys_drops_it_at_its_next_start():
+    """Replacing the members must not turn the setting on unnoticed."""
+    cluster = started(Lenient, code="a")
+    accepts(cluster)
+    add_learner(cluster, 4, Strict, "b")
+    cluster.world.run(4.0)
+    accepts(cluster)
+    assert has_setting(cluster) == [False, False, False, True]
+    change(cluster, 4, Strict, code="b")
+    assert has_setting(cluster) == [False] * 4
 
 
 # --- __post_init__ ----------------------------------------------------------------------------------------------------

@@ -23,7 +23,10 @@ from octopii.typed.leniency import warn_once
 from octopii.typed.transactional import has_replicated_base
 
 SAME_CODE = ContextVar("same_code", default=False)
-"""Whether a node restores a snapshot of its own code. A refusal could then keep a whole cluster from restarting."""
+"""Whether a node restores a snapshot of its own code. A refusal could then keep a whole cluster from restarting.
+
+Code whose source cannot be read counts as the same, unless the program has another name.
+"""
 
 
 def report_overwrites(where: str, owner: type, codec: Codec, stored: msgspec.Raw, decoded: Any) -> None:

@@ -12,7 +12,7 @@ from octopii.typed.encoding.layouts import MAX_CACHED_LAYOUTS, find_layout
 from octopii.typed.fields.declarations import StateField
 from octopii.typed.problems import declaration
 
-_SUSPECT_CALL = re.compile(r"(token|secret|uuid|rand|now|time)[\w.]*\(", re.IGNORECASE)
+_SUSPECT_CALL = re.compile(r"(?<![a-z])(token|secret|uuid|u?rand|choice|generate|(utc)?now|(date)?time)[\w.]*\(")
 """Only such calls and records are evaluated again. Others may be slow or have an effect, as `next(ids)` has."""
 
 
@@ -37,14 +37,15 @@ def require_constant_start(state_machine: object, again: object | None, fields: 
 def _has_generated_default(cls: type, name: str, encode: Callable[[object], bytes]) -> bool:
     """Whether the source of a default gives two different values. Python itself evaluates it once in a process."""
     base = next(each for each in cls.__mro__ if name in vars(each))
-    is_record = find_layout(type(vars(base)[name])) is not None  # it may have got a value from a default factory
+    is_record = find_layout(type(vars(base)[name])) is not None
     for statement in source_statements(base):
         match statement:
             case ast.AnnAssign(ast.Name(target), _, ast.expr() as default) | ast.Assign([ast.Name(target)], default):
                 source = ast.unparse(default)
-                if target == name and (is_record or _SUSPECT_CALL.search(source)):
+                may_use_factory = is_record and source.count("(") == 1  # it calls nothing but the record's class
+                if target == name and (may_use_factory or _SUSPECT_CALL.search(source.lower())):
                     # The expression may need names that are gone, such as the locals of a function.
                     with contextlib.suppress(Exception):
-                        names = vars(sys.modules[base.__module__]) | dict(vars(base))
+                        names = dict(vars(base)) | vars(sys.modules[base.__module__])  # a field may be called `uuid`
                         return encode(eval(source, names)) != encode(eval(source, names))
     return False
