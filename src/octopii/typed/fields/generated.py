@@ -18,7 +18,7 @@ _SUSPECT_CALL = re.compile(r"(?<![a-z])(token|secret|uuid|u?rand|choice|generate
 
 def require_constant_start(state_machine: object, again: object | None, fields: Mapping[str, StateField]) -> None:
     """Raise `TypeError` for a field whose default is generated, or that differs in a second new instance."""
-    cls = type(state_machine)
+    cls: type = type(state_machine)
     for name, value in vars(state_machine).items():
         if (field := fields.get(name)) is None:
             continue
@@ -37,7 +37,7 @@ def require_constant_start(state_machine: object, again: object | None, fields: 
 def _has_generated_default(cls: type, name: str, encode: Callable[[object], bytes]) -> bool:
     """Whether the source of a default gives two different values. Python itself evaluates it once in a process."""
     base = next(each for each in cls.__mro__ if name in vars(each))
-    is_record = find_layout(type(vars(base)[name])) is not None
+    is_record = find_layout(vars(base)[name].__class__) is not None
     for statement in source_statements(base):
         match statement:
             case ast.AnnAssign(ast.Name(target), _, ast.expr() as default) | ast.Assign([ast.Name(target)], default):
