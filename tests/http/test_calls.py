@@ -3,6 +3,7 @@
 import ssl
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from zoneinfo import ZoneInfo
 
 import msgspec
 import pytest
@@ -12,6 +13,7 @@ from octopii.cli.http import http_server
 from octopii.http import HttpServer, admission
 from octopii.http.calls import JsonMethod
 from octopii.http.openapi import openapi_document
+from octopii.http.problems import Problem
 from octopii.machines import KvStateMachine
 from octopii.testing.cluster import LocalCluster
 from tests.http.requests import problem, request
@@ -144,6 +146,25 @@ def test_a_state_machine_without_typed_methods_has_no_calls(octopii_cluster: Cal
         assert calls == ["/v1/query/query"]
         assert {"if_revision", "ttl"} < {one["name"] for one in document["paths"]["/v1/kv/{key}"]["put"]["parameters"]}
         assert problem(post(running.url, "/v1/call/set"))["status"] == 404
+
+
+class Place(msgspec.Struct):
+    zone: str
+
+    def __post_init__(self):
+        ZoneInfo(self.zone)
+
+
+class Atlas(TypedStateMachine):
+    @command
+    def add(self, place: Place) -> None: ...
+
+
+def test_an_argument_that_its_record_refuses_is_the_fault_of_the_caller():
+    """The record raises a `KeyError`."""
+    with pytest.raises(Problem, match="refused with ZoneInfoNotFoundError") as raised:
+        JsonMethod(Atlas.add).decode(b'{"place": {"zone": "Mars"}}')
+    assert raised.value.status == 422
 
 
 def test_the_document_describes_the_methods() -> None:

@@ -62,10 +62,10 @@ def raise_own(error):
     raise copy.copy(error)  # the same object would keep the traceback of an earlier test
 
 
-def after(first, second):
+def after(first, second, caught=OSError):
     try:
         first()
-    except OSError:
+    except caught:
         second()
 
 
@@ -105,6 +105,8 @@ OS_ERRORS = {
     "image": partial(raise_in_library, OSError("image file is truncated")),
     "shared library": partial(ctypes.CDLL, "libno-such-library.so"),
     "refused after gzip": partial(after, unzip_text, partial(raise_own, PermissionError("no archive"))),
+    "gzip after a zone": partial(after, partial(ZoneInfo, "Mars"), unzip_text, KeyError),
+    "refused after a zone": partial(after, partial(ZoneInfo, "Mars"), partial(raise_own, PermissionError()), KeyError),
 }
 """Each of these raises an `OSError` on every Python."""
 
@@ -130,6 +132,9 @@ FAULTS = {
     "octopii": partial(raise_in_library, OSError("own"), "octopii.sql"),
     "own errno": partial(raise_own, OSError(errno.EOVERFLOW, "too large")),
     "gzip after a missing file": partial(after, partial(gzip.open, "/nowhere/at/all.gz"), unzip_text),
+    "gzip after a wrapped fault": partial(
+        after, partial(after, shake_hands_with_no_tls, partial(raise_in_library, RuntimeError())), unzip_text, Exception
+    ),
 }
 
 PACKAGES = {
@@ -214,7 +219,7 @@ def test_bad_input_stays_local_without_transactions():
     assert is_local_error(parse(Plain(), "gzip"))
 
 
-@pytest.mark.parametrize("name", ["gzip", "refused after gzip"])
+@pytest.mark.parametrize("name", ["gzip", "refused after gzip", "refused after a zone"])
 def test_bad_input_stays_local_under_an_earlier_cluster_version(name):
     """An older member halts at the same entry."""
     parser = Parser()

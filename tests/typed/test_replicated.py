@@ -299,6 +299,10 @@ class FromRecord(Replicated):
     value: Key = Key()
 
 
+class Seeded(Replicated):
+    value: dict[str, Key] = {"first": Key()}
+
+
 class Shadowing(Replicated):
     value: str = str(uuid.uuid4())
     uuid: str = ""
@@ -314,7 +318,7 @@ class Overridden(FromDefault):
 
 
 @pytest.mark.parametrize(
-    "cls", [FromInit, FromModel, FromDefault, FromClock, FromRecord, Shadowing, Inherited, Overridden]
+    "cls", [FromInit, FromModel, FromDefault, FromClock, FromRecord, Seeded, Shadowing, Inherited, Overridden]
 )
 def test_generated_initial_value_is_refused_each_time(cls):
     """The message names the field and the remedy."""
@@ -365,6 +369,16 @@ def test_constant_initial_values_pass():
             self.value = "constant"
 
     assert Shop().value == "constant"
+
+
+def test_arguments_without_init_are_refused():
+    """The class looks like a dataclass, but they would set nothing."""
+
+    class Hall(Replicated):
+        seats: int = 100
+
+    with pytest.raises(TypeError, match=r"Hall\(\) takes no arguments: define __init__"):
+        Hall(seats=2)
 
 
 def test_init_with_arguments_runs_once():

@@ -122,6 +122,8 @@ class JsonMethod:
             raise Problem(422, f"{self.method.name}: {error}") from None
         except TypeError as error:
             raise Problem(422, str(error)) from None
+        except Exception as error:  # noqa: BLE001  (a record's `__post_init__` may refuse its input with anything)
+            raise Problem(422, f"{self.method.name}: an argument was refused with {type(error).__name__}") from None
         return {name: value for name, value in arguments.items() if value is not msgspec.UNSET}
 
 

@@ -27,10 +27,9 @@ from octopii.typed import Method, TypedStateMachine
 from octopii.typed.calls.arguments import resolve_signature
 from octopii.typed.encoding.codec import Codec
 from octopii.typed.encoding.hints import Conversion, annotate, type_nodes
-from octopii.typed.encoding.pydantic_fields import field_hint, has_constraints
 from octopii.typed.encoding.pydantic_models import Model, by_field_name
 from octopii.typed.encoding.records import Record
-from octopii.typed.encoding.stored_types import StoredType, Translator
+from octopii.typed.encoding.stored_types import ConstraintTranslator, StoredType
 
 if TYPE_CHECKING:
     from hypothesis.strategies import SearchStrategy
@@ -163,11 +162,10 @@ def _calls(
     from hypothesis import strategies as st
 
     arguments = {}
-    for name, hint in method.parameters.items():
+    for name, hint in method._arguments.constrained_types.items():
         given = values.get(f"{method.name}.{name}", values.get(name))
         try:
-            constrained = field_hint(hint, (), {}) if has_constraints(hint) else hint
-            arguments[name] = _arguments(constrained, prefer) if given is None else given
+            arguments[name] = _arguments(hint, prefer) if given is None else given
         except TypeError as error:
             raise TypeError(f"{method.name}(): no strategy for {name}, pass one in `values`: {error}") from None
     return st.fixed_dictionaries(arguments).map(lambda chosen: method.encode(**chosen))
@@ -185,7 +183,7 @@ class _ValidatedModel(Model):
         return self.cls.model_validate(data, **by_field_name())
 
 
-class _ExampleTranslator(Translator):
+class _ExampleTranslator(ConstraintTranslator):
     """Translates a type to one that has a strategy. Loading a value of that gives an example."""
 
     _model = _ValidatedModel

@@ -29,6 +29,9 @@ SQLITE_RESULT_CODES: Final = frozenset({1, 18, 19, 20, 23, 25})
 _INPUT_ERRNOS: Final = frozenset({errno.EOVERFLOW, errno.EISDIR, errno.ENOTDIR, errno.ENAMETOOLONG})
 """These describe an argument, such as a timestamp or the name of a time zone, and not the host."""
 
+_BAD_VALUES: Final = (LookupError, ValueError)
+"""These are results, whatever has caused them. `ZoneInfo("Mars")` raises one after it has missed a file."""
+
 _ERRNO_CLASSES: Final = tuple(cls for cls in OSError.__subclasses__() if cls.__module__ == "builtins")
 """Classes such as `FileNotFoundError` and `ConnectionError`, which stand for an errno even if they have none."""
 
@@ -54,13 +57,14 @@ def is_refusal(error: BaseException) -> bool:
     owner = _raising_state_machine(error)
     if owner is None or not isinstance(error, OSError):
         return False
-    for each in _chain(error):
+    accepts_input = cluster_version_of(owner.clock) >= INPUT_ERRORS_VERSION
+    for each in _chain(error, ends=_BAD_VALUES if accepts_input else ()):
         if not isinstance(each, OSError):
             is_local = _is_host_fault(each) or (_is_timeout(each) and not _was_raised_by_user(each, type(owner)))
         elif _was_raised_by_user(each, type(owner)):
             is_local = isinstance(each.errno, int)  # with two arguments, `errno` is the first one, whatever that is
         else:
-            is_local = cluster_version_of(owner.clock) < INPUT_ERRORS_VERSION or not _is_about_input(each)
+            is_local = not (accepts_input and _is_about_input(each))
         if is_local:
             return False
     return True
@@ -98,8 +102,8 @@ def _is_timeout(error: BaseException) -> bool:
     return any("Timeout" in base.__name__ or base.__module__ in _TIMEOUT_MODULES for base in type(error).__mro__)
 
 
-def _chain(error: BaseException) -> Iterator[BaseException]:
-    """Yield an exception and all that led to it, also those that `from None` hides."""
+def _chain(error: BaseException, ends: tuple[type[Exception], ...]) -> Iterator[BaseException]:
+    """Yield an exception and all that led to it, also those that `from None` hides, but none behind one of `ends`."""
     pending: list[BaseException | None] = [error]
     seen = {id(None)}
     while pending:
@@ -107,7 +111,8 @@ def _chain(error: BaseException) -> Iterator[BaseException]:
         if each is not None and id(each) not in seen:
             seen.add(id(each))
             yield each
-            pending += [each.__cause__, each.__context__]
+            if isinstance(each, OSError) or not isinstance(each, ends):
+                pending += [each.__cause__, each.__context__]
             pending += each.exceptions if isinstance(each, BaseExceptionGroup) else ()
 
 

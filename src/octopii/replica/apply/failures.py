@@ -60,7 +60,7 @@ def keyword_failure(index: int, name: str) -> LocalFailure:
     """Return why a replica stops if the log has activated `transactional=True` for a class that lacks it here."""
     text = (
         f"the commands of {name} are transactions from this entry on, but this program has no class with "
-        "transactional=True in its place; the keyword cannot be removed"
+        "transactional=True in its place; the keyword cannot be removed, so a class that was Replicated needs it too"
     )
     return LocalFailure(index, text, FailureCause.VERSION)
 

@@ -98,22 +98,22 @@ def _as_text(cls: Any, metadata: list[Any], examples: str | None) -> Any:
 def has_constraints(annotation: Any) -> bool:
     """Whether an annotation has constraints of pydantic outside any record. `Codec` ignores them there."""
     _, arguments, metadata = split_hint(annotation)
-    return bool(_constraints(metadata)) or any(map(has_constraints, arguments))
+    return bool(find_constraints(metadata)) or any(map(has_constraints, arguments))
 
 
-def _constraints(metadata: Iterable[Any]) -> dict[str, Any]:
+def find_constraints(metadata: Iterable[Any]) -> dict[str, Any]:
     """Return the constraints in the metadata by their names in `pydantic.Field`."""
     found: dict[str, Any] = {}
     for one in metadata:
         if _package(type(one)) in ("pydantic", "annotated_types"):
-            found |= _constraints(getattr(one, "metadata", ()))
+            found |= find_constraints(getattr(one, "metadata", ()))
             found |= {name: getattr(one, name) for name in _CONSTRAINTS if getattr(one, name, None) is not None}
     return found
 
 
 def _constrained(hint: Any, origin: Any, metadata: list[Any], config: Mapping[str, Any]) -> Any:
     """Add the constraints to a hint. msgspec checks those that mean the same to it, and pydantic the others."""
-    constraints = _constraints(metadata)
+    constraints = find_constraints(metadata)
     if origin is str:
         constraints = {name: config[f"str_{name}"] for name in _LENGTHS if config.get(f"str_{name}")} | constraints
     if origin is float and config.get("allow_inf_nan") is False:

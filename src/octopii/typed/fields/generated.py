@@ -5,11 +5,12 @@ import contextlib
 import functools
 import re
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 
 from octopii.compat.init_state import source_statements
-from octopii.typed.encoding.layouts import MAX_CACHED_LAYOUTS, find_layout
+from octopii.typed.encoding.layouts import MAX_CACHED_LAYOUTS
 from octopii.typed.fields.declarations import StateField
+from octopii.typed.fields.values import DeclaredType
 from octopii.typed.problems import declaration
 
 _SUSPECT_CALL = re.compile(r"(?<![a-z])(token|secret|uuid|u?rand|choice|generate|(utc)?now|(date)?time)[\w.]*\(")
@@ -24,7 +25,9 @@ def require_constant_start(state_machine: object, again: object | None, fields: 
             continue
         encode = field.declared_type.codec.encode
         # Most defaults are empty, and reading the source of a class takes long.
-        is_generated = field.default and value == field.default and _has_generated_default(cls, name, encode)
+        is_generated = (
+            field.default and value == field.default and _has_generated_default(cls, name, field.declared_type)
+        )
         if is_generated or (again is not None and encode(value) != encode(vars(again).get(name, value))):
             with declaration(where := field.declared_type.where):
                 raise TypeError(
@@ -34,16 +37,18 @@ def require_constant_start(state_machine: object, again: object | None, fields: 
 
 
 @functools.lru_cache(MAX_CACHED_LAYOUTS)
-def _has_generated_default(cls: type, name: str, encode: Callable[[object], bytes]) -> bool:
+def _has_generated_default(cls: type, name: str, declared_type: DeclaredType) -> bool:
     """Whether the source of a default gives two different values. Python itself evaluates it once in a process."""
     base = next(each for each in cls.__mro__ if name in vars(each))
-    is_record = find_layout(vars(base)[name].__class__) is not None
+    encode = declared_type.codec.encode
+    # A record can get a value from a default factory.
+    records = [f"{each.cls.__name__}(" for each in declared_type.records.values() if each.default_factories()]
     for statement in source_statements(base):
         match statement:
             case ast.AnnAssign(ast.Name(target), _, ast.expr() as default) | ast.Assign([ast.Name(target)], default):
                 source = ast.unparse(default)
-                may_use_factory = is_record and source.count("(") == 1  # it calls nothing but the record's class
-                if target == name and (may_use_factory or _SUSPECT_CALL.search(source.lower())):
+                is_suspect = _SUSPECT_CALL.search(source.lower()) or any(each in source for each in records)
+                if target == name and is_suspect and "next(" not in source:
                     # The expression may need names that are gone, such as the locals of a function.
                     with contextlib.suppress(Exception):
                         names = dict(vars(base)) | vars(sys.modules[base.__module__])  # a field may be called `uuid`
