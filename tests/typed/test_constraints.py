@@ -1,57 +1,49 @@
-"""Callers check the constraints of pydantic on a parameter, as they check those of `msgspec.Meta`."""
+"""Callers check the constraints of pydantic on a parameter. In other places outside a model, they cause a warning."""
 
 from dataclasses import dataclass
-from typing import Annotated
+from decimal import Decimal
+from typing import Annotated, Literal
 
 import msgspec
+import pydantic
 import pytest
-from hypothesis import given, settings, strategies
-from pydantic import Field, PositiveInt
+from hypothesis import given, settings
+from pydantic import BeforeValidator, Field, PositiveInt
 
 from octopii import Replicated, TypedStateMachine, command
 from octopii.testing import command_sequences
 
+IGNORED = "has constraints of pydantic, which are not checked there: use msgspec.Meta"
+
 Tag = Annotated[str, Field(max_length=3, pattern="^a")]
-
-
-@dataclass
-class Line:
-    count: PositiveInt
-    tag: Annotated[str, Field(pattern="^a")] = "a"
-
-
-@dataclass
-class Seats:
-    count: PositiveInt
-
-
-class Shop(Replicated):
-    @command
-    def order(self, lines: dict[str, list[Line]]) -> None: ...
-
-    @command
-    def take(self, seats: int = Field(ge=1, le=4)) -> None: ...
-
-
-class Hall(Replicated):
-    @command
-    def book(self, seats: Seats, rows: int = Field(ge=100)) -> None: ...
-
-
-class Lenient(TypedStateMachine):
-    used: int = 0
-
-    @command
-    def record(self, units: PositiveInt, tags: list[Tag] | None = None, retries: PositiveInt = 0) -> None:
-        self.used += units
 
 
 class Meter(Replicated):
     used: int = 0
+    calls: list[bytes]
 
     @command
     def record(self, units: PositiveInt, tags: list[Tag] | None = None, retries: PositiveInt = 0) -> None:
         self.used += units
+
+    @command
+    def plan(self) -> None:
+        self.calls.append(Meter.record.encode(0))
+
+
+class Hall(Replicated):
+    @command
+    def take(self, seats: int = Field(ge=100, le=104), price: Annotated[Decimal, Field(gt=0)] = Decimal(1)) -> None: ...
+
+
+def taking(hint, base=Replicated):
+    """Return a command with one parameter."""
+
+    class Taker(base):
+        @command
+        def take(self, value: hint) -> None: ...
+
+    return Taker.take
 
 
 @pytest.mark.parametrize(("arguments", "name"), [((-5,), "units"), ((1, ["abcd"]), "tags"), ((1, ["b"]), "tags")])
@@ -62,33 +54,6 @@ def test_argument_outside_its_constraints_is_refused(arguments, name):
             call(*arguments)
 
 
-@pytest.mark.parametrize("line", [Line(0), Line(1, "b")])
-def test_field_of_a_record_outside_its_constraints_is_refused(line):
-    """A dataclass does not check them itself."""
-    Shop().order({"pear": [Line(1)]})
-    with pytest.raises(TypeError, match=r"Shop\.order\(\): lines: "):
-        Shop().order({"pear": [line]})
-
-
-def test_default_with_constraints_bounds_its_parameter():
-    """FastAPI's users write that."""
-    Shop().take(4)
-    with pytest.raises(TypeError, match="Expected `int` <= 4"):
-        Shop().take(5)
-
-
-def test_state_field_says_that_it_ignores_the_constraints(fresh_log):
-    """The remedy is checked."""
-
-    class Stock(Replicated):
-        ignored: PositiveInt = 1
-        checked: Annotated[int, msgspec.Meta(gt=0)] = 1
-
-    with pytest.raises(TypeError):
-        Stock().checked = 0
-    assert fresh_log.messages == ["Stock.ignored: a field ignores the constraints of pydantic; use msgspec.Meta"]
-
-
 def test_argument_within_its_constraints_passes():
     """A default need not meet them, as in pydantic."""
     meter = Meter()
@@ -96,10 +61,69 @@ def test_argument_within_its_constraints_passes():
     assert meter.used == 5
 
 
+def test_default_with_constraints_bounds_its_parameter():
+    """FastAPI's users write that."""
+    Hall.take.encode(104)
+    with pytest.raises(TypeError, match="less than or equal to 104"):
+        Hall.take.encode(105)
+
+
+@pydantic.dataclasses.dataclass
+class Validated:
+    retries: PositiveInt = 0
+
+
+@pytest.mark.parametrize(
+    ("hint", "value"),
+    [
+        (PositiveInt | Literal[-1], -1),
+        (Annotated[int, msgspec.Meta(ge=0), Field(ge=0)], 0),
+        (Annotated[list[Validated], Field(max_length=1)], [Validated()]),
+    ],
+)
+def test_value_that_pydantic_accepts_passes(hint, value, fresh_log):
+    """It causes no warning either."""
+    taking(hint).encode(value)
+    assert not fresh_log.messages
+
+
+@pytest.mark.parametrize(
+    "hint",
+    [Annotated[str, Field(pattern="(?=a)")], Annotated[str, BeforeValidator(bytes.decode), Field(max_length=3)]],
+)
+def test_constraint_that_pydantic_cannot_check_only_warns(hint, fresh_log):
+    """Valid calls have to go on."""
+    taking(hint).encode("a")
+    assert fresh_log.messages[0].endswith(f"take(): value {IGNORED}")
+
+
 def test_class_without_transactions_only_warns(caplog):
     """It treats other arguments that do not match in the same way."""
-    Lenient.record.encode(-5)
-    assert "Lenient.record(): units: Expected `int` >= 1" in caplog.text
+    taking(PositiveInt, TypedStateMachine).encode(-5)
+    assert "take(): value: Input should be greater than 0" in caplog.text
+
+
+def test_record_says_that_it_ignores_the_constraints(fresh_log):
+    """A dataclass does not check them itself."""
+
+    @dataclass
+    class Line:
+        count: PositiveInt
+
+    taking(list[Line]).encode([Line(1)])
+    assert fresh_log.messages == [f"Line.count {IGNORED}"]
+
+
+def test_state_field_says_that_it_ignores_the_constraints(fresh_log):
+    """The remedy is checked, also beside them."""
+
+    class Stock(Replicated):
+        ignored: PositiveInt = 1
+        checked: Annotated[PositiveInt, msgspec.Meta(gt=0)] = 1
+
+    with pytest.raises(TypeError):
+        Stock().checked = 0
+    assert fresh_log.messages == [f"Stock.ignored {IGNORED}"]
 
 
 def test_logged_call_outside_the_constraints_replays_as_it_ran():
@@ -109,10 +133,16 @@ def test_logged_call_outside_the_constraints_replays_as_it_ran():
     assert meter.used == -5
 
 
+def test_command_that_encodes_such_a_call_replays_as_it_ran():
+    """The check must not change what is replicated."""
+    meter = Meter()
+    meter.plan()
+    assert len(meter.calls) == 1
+
+
 @pytest.mark.slow
 @settings(max_examples=10, derandomize=True, deadline=None)
-@given(command_sequences(Meter, values={"tags": strategies.none()}), command_sequences(Hall, max_commands=3))
-def test_generated_calls_meet_the_constraints(commands, bookings):
+@given(command_sequences(Hall, max_commands=3))
+def test_generated_calls_meet_the_constraints(commands):
     """Otherwise `check_determinism` could not encode them."""
-    assert all(msgspec.msgpack.decode(each)[1][0] > 0 for each in commands)
-    assert all(seats["count"] > 0 and rows >= 100 for _, (seats, rows) in map(msgspec.msgpack.decode, bookings))
+    assert all(100 <= seats <= 104 for _, (seats, _) in map(msgspec.msgpack.decode, commands))

@@ -17,7 +17,9 @@ parameters of the same name.
 
 import dataclasses
 import inspect
+import re
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
@@ -27,9 +29,10 @@ from octopii.typed import Method, TypedStateMachine
 from octopii.typed.calls.arguments import resolve_signature
 from octopii.typed.encoding.codec import Codec
 from octopii.typed.encoding.hints import Conversion, annotate, type_nodes
+from octopii.typed.encoding.pydantic_fields import field_hint
 from octopii.typed.encoding.pydantic_models import Model, by_field_name
 from octopii.typed.encoding.records import Record
-from octopii.typed.encoding.stored_types import ConstraintTranslator, StoredType
+from octopii.typed.encoding.stored_types import StoredType, Translator
 
 if TYPE_CHECKING:
     from hypothesis.strategies import SearchStrategy
@@ -162,13 +165,20 @@ def _calls(
     from hypothesis import strategies as st
 
     arguments = {}
-    for name, hint in method._arguments.constrained_types.items():
+    for name, hint in method.parameters.items():
         given = values.get(f"{method.name}.{name}", values.get(name))
+        constrained, check = method._arguments.constraints.get(name, (None, None))
         try:
+            if given is None and check is not None:
+                given = _arguments(field_hint(constrained, (), {}), prefer).filter(partial(_passes, check))
             arguments[name] = _arguments(hint, prefer) if given is None else given
-        except TypeError as error:
+        except (TypeError, re.error) as error:  # pydantic knows patterns that `re` does not
             raise TypeError(f"{method.name}(): no strategy for {name}, pass one in `values`: {error}") from None
     return st.fixed_dictionaries(arguments).map(lambda chosen: method.encode(**chosen))
+
+
+def _passes(check: Callable[[Any], str], value: Any) -> bool:
+    return not check(value)
 
 
 class _ValidatedModel(Model):
@@ -183,7 +193,7 @@ class _ValidatedModel(Model):
         return self.cls.model_validate(data, **by_field_name())
 
 
-class _ExampleTranslator(ConstraintTranslator):
+class _ExampleTranslator(Translator):
     """Translates a type to one that has a strategy. Loading a value of that gives an example."""
 
     _model = _ValidatedModel

@@ -29,9 +29,6 @@ SQLITE_RESULT_CODES: Final = frozenset({1, 18, 19, 20, 23, 25})
 _INPUT_ERRNOS: Final = frozenset({errno.EOVERFLOW, errno.EISDIR, errno.ENOTDIR, errno.ENAMETOOLONG})
 """These describe an argument, such as a timestamp or the name of a time zone, and not the host."""
 
-_BAD_VALUES: Final = (LookupError, ValueError)
-"""These are results, whatever has caused them. `ZoneInfo("Mars")` raises one after it has missed a file."""
-
 _ERRNO_CLASSES: Final = tuple(cls for cls in OSError.__subclasses__() if cls.__module__ == "builtins")
 """Classes such as `FileNotFoundError` and `ConnectionError`, which stand for an errno even if they have none."""
 
@@ -58,7 +55,8 @@ def is_refusal(error: BaseException) -> bool:
     if owner is None or not isinstance(error, OSError):
         return False
     accepts_input = cluster_version_of(owner.clock) >= INPUT_ERRORS_VERSION
-    for each in _chain(error, ends=_BAD_VALUES if accepts_input else ()):
+    # An unknown name is a result, whatever is behind it: `ZoneInfo("Mars")` raises `KeyError` for a missing file.
+    for each in _chain(error, ends=(LookupError,) if accepts_input else ()):
         if not isinstance(each, OSError):
             is_local = _is_host_fault(each) or (_is_timeout(each) and not _was_raised_by_user(each, type(owner)))
         elif _was_raised_by_user(each, type(owner)):
@@ -111,7 +109,7 @@ def _chain(error: BaseException, ends: tuple[type[Exception], ...]) -> Iterator[
         if each is not None and id(each) not in seen:
             seen.add(id(each))
             yield each
-            if isinstance(each, OSError) or not isinstance(each, ends):
+            if not isinstance(each, ends):
                 pending += [each.__cause__, each.__context__]
             pending += each.exceptions if isinstance(each, BaseExceptionGroup) else ()
 

@@ -186,16 +186,29 @@ def test_cluster_without_rolling_deploys_logs_steps_that_turn_it_on(caplog):
 
 
 @pytest.mark.slow
-def test_node_that_joins_a_cluster_without_rolling_deploys_drops_it_at_its_next_start():
-    """Replacing the members must not turn the setting on unnoticed."""
+def test_node_that_joins_a_cluster_without_rolling_deploys_does_not_turn_it_on():
+    """It names the members that lack the setting."""
     cluster = started(Lenient, code="a")
     accepts(cluster)
     add_learner(cluster, 4, Strict, "b")
-    cluster.world.run(4.0)
+    cluster.world.run(10.0)
+    assert accepts(cluster)
+    assert not active(cluster)
+    assert "node 1 has no rolling_deploys" in "".join(warnings(cluster, ""))
+
+
+@pytest.mark.slow
+def test_rolling_deploys_survives_a_restart_in_the_middle_of_a_restore():
+    """The node has the results of the backup's commands, and no name yet."""
+    cluster = started(Lenient, members=1)
     accepts(cluster)
-    assert has_setting(cluster) == [False, False, False, True]
-    change(cluster, 4, Strict, code="b")
-    assert has_setting(cluster) == [False] * 4
+    take_snapshots(cluster)
+    cluster = restored(create_backup(cluster.leader), Strict)
+    for node in (cluster.nodes[2], cluster.nodes[3]):
+        node.kill()
+    cluster.world.run(2.0)
+    change(cluster, 1, Strict)
+    assert cluster.nodes[1].replica.node.config.rolling_deploys
 
 
 # --- __post_init__ ----------------------------------------------------------------------------------------------------

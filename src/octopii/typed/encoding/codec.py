@@ -12,7 +12,6 @@ from octopii.typed.encoding.canonical import omitted_defaults
 from octopii.typed.encoding.factories import default_factory
 from octopii.typed.encoding.hints import field_with, split_hint, type_nodes
 from octopii.typed.encoding.none_defaults import REFUSES_NONE
-from octopii.typed.encoding.pydantic_fields import find_constraints
 from octopii.typed.encoding.pydantic_models import is_model
 from octopii.typed.encoding.stored_types import COLLECTIONS, StoredType, Translator, encode
 from octopii.typed.problems import problems_of, type_error
@@ -25,8 +24,6 @@ Decode = Callable[[bytes | msgspec.Raw], Any]
 class Codec:
     """The encoding of one type. Where msgspec needs no help, `encode` and `decode` are its own functions."""
 
-    _translator = Translator
-
     def __init__(
         self, hint: Any, complaint: str, find_problems: Callable[[list[Any]], list[str]] = lambda types: []
     ) -> None:
@@ -35,7 +32,7 @@ class Codec:
         `find_problems` gets `types`, and returns further reasons to refuse the type.
         """
         self.hint: Final = hint
-        translator = self._translator(sorts_sets=True)
+        translator = Translator(sorts_sets=True)
         try:
             stored = translator.translate(hint)
             info = msgspec.inspect.type_info(stored.hint)
@@ -52,8 +49,6 @@ class Codec:
                     "use a dataclass, or built-in types"
                 )
         self.stored: Final = stored
-        self.ignores_constraints: Final = bool(find_constraints(translator.metadata))
-        """Whether the type has constraints of pydantic outside a model."""
         self.value_enums: Final = tuple(each for each in translator.metadata if isinstance(each, EnumType))
         """The enums of which models in the type keep only the values, because they have `use_enum_values`."""
         self.types: Final[list[Any]] = _declared_nodes(info, translator.stand_ins)
@@ -83,13 +78,13 @@ class Codec:
         """Like `decode`, but with built-in sets, as under cluster version 1."""
         if self.stored.load is None:
             return self.decode
-        return self._taking_none(_decoder(self._translator(sorts_sets=False).translate(self.hint)), sorts_sets=False)
+        return self._taking_none(_decoder(Translator(sorts_sets=False).translate(self.hint)), sorts_sets=False)
 
     def _taking_none(self, as_written: Decode, *, sorts_sets: bool) -> Decode:
         """Return a decoder that also takes None where it is the default."""
         if not self._has_none_defaults:
             return as_written
-        widened = _decoder(self._translator(sorts_sets=sorts_sets, takes_none=True).translate(self.hint))
+        widened = _decoder(Translator(sorts_sets=sorts_sets, takes_none=True).translate(self.hint))
 
         def decode(data: bytes | msgspec.Raw) -> Any:
             try:

@@ -1,7 +1,7 @@
 """Translates the type and the constraints of a pydantic field to a hint for `Codec`.
 
 Only what depends on the value alone is kept. Validators, serializers and demands such as `FutureDate` are dropped.
-The functions here run only for models and for its constraints, so the user has pydantic.
+The functions here run only for models, so the user has imported pydantic.
 """
 
 from collections import Counter, OrderedDict, defaultdict, deque
@@ -95,12 +95,6 @@ def _as_text(cls: Any, metadata: list[Any], examples: str | None) -> Any:
     return Annotated[cls, Conversion(str, dump, adapter.validate_python, examples)]
 
 
-def has_constraints(annotation: Any) -> bool:
-    """Whether an annotation has constraints of pydantic outside any record. `Codec` ignores them there."""
-    _, arguments, metadata = split_hint(annotation)
-    return bool(find_constraints(metadata)) or any(map(has_constraints, arguments))
-
-
 def find_constraints(metadata: Iterable[Any]) -> dict[str, Any]:
     """Return the constraints in the metadata by their names in `pydantic.Field`."""
     found: dict[str, Any] = {}
@@ -113,6 +107,8 @@ def find_constraints(metadata: Iterable[Any]) -> dict[str, Any]:
 
 def _constrained(hint: Any, origin: Any, metadata: list[Any], config: Mapping[str, Any]) -> Any:
     """Add the constraints to a hint. msgspec checks those that mean the same to it, and pydantic the others."""
+    import pydantic
+
     constraints = find_constraints(metadata)
     if origin is str:
         constraints = {name: config[f"str_{name}"] for name in _LENGTHS if config.get(f"str_{name}")} | constraints
@@ -127,8 +123,6 @@ def _constrained(hint: Any, origin: Any, metadata: list[Any], config: Mapping[st
     if not constraints and not versions:
         examples = next((one.examples for one in metadata if isinstance(one, Conversion)), None)
         return stored if examples is None else Annotated[hint, Conversion(stored, None, None, examples)]
-    import pydantic
-
     engine = pydantic.ConfigDict(regex_engine=config.get("regex_engine", "rust-regex"))
     adapter = pydantic.TypeAdapter(annotate(hint, [*versions, pydantic.Field(**constraints)]), config=engine)
 

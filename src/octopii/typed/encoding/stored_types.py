@@ -19,7 +19,6 @@ import msgspec
 from octopii.typed.encoding.factories import default_factory, require_factory
 from octopii.typed.encoding.hints import Conversion, Hint, annotate, hint_name, split_hint, union_members
 from octopii.typed.encoding.none_defaults import or_none
-from octopii.typed.encoding.pydantic_fields import field_hint, find_constraints, has_constraints
 from octopii.typed.encoding.pydantic_models import Model, is_model, is_pydantic_dataclass, resolve_field_defaults
 from octopii.typed.encoding.records import Dataclass, Record, default_filler, record_from_class
 from octopii.typed.encoding.sorted_sets import SortedFrozenSet, SortedSet
@@ -342,17 +341,3 @@ def _value_classes(hint: Any) -> list[Any]:
     if origin is Literal:
         return [*map(type, arguments)]
     return [dict if hasattr(origin, "__total__") else origin]
-
-
-class ConstraintTranslator(Translator):
-    """Also applies the constraints of pydantic outside models, such as `PositiveInt`. Nothing replicated may use it."""
-
-    def classes(self, hint: Any) -> list[Any]:
-        """Ask for stand-ins if a record has such a constraint."""
-        start = len(self.metadata)
-        found = super().classes(hint)
-        return [*found, Record] if find_constraints(self.metadata[start:]) else found
-
-    def translate(self, hint: Any) -> StoredType:
-        """Translate the constraints as those in a model."""
-        return super().translate(field_hint(hint, (), {}) if has_constraints(hint) else hint)

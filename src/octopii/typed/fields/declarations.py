@@ -11,10 +11,9 @@ import msgspec
 
 from octopii.compat.init_state import init_annotations
 from octopii.typed.calls.arguments import own_annotations, resolve_annotations
+from octopii.typed.encoding.constraints import has_constraints, warn_of_ignored, warn_of_records
 from octopii.typed.encoding.none_defaults import or_none
-from octopii.typed.encoding.pydantic_fields import has_constraints
 from octopii.typed.fields.values import DeclaredType
-from octopii.typed.leniency import warn_once
 from octopii.typed.problems import declaration
 
 
@@ -64,9 +63,9 @@ def state_fields(cls: type, bases: list[type], *, settings: frozenset[str]) -> d
         fields[name] = StateField(DeclaredType(hint, f"{cls.__name__}.{name}"), msgspec.UNSET)
     for field in fields.values():
         field.declared_type.owner = cls
+        warn_of_records(field.declared_type.codec)
         if has_constraints(field.declared_type.hint):
-            # To check them would change what stored commands do, and the values may come from checked arguments.
-            warn_once(f"{field.declared_type.where}: a field ignores the constraints of pydantic; use msgspec.Meta")
+            warn_of_ignored(field.declared_type.where)
     return fields
 
 

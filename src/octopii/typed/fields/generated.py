@@ -9,12 +9,14 @@ from collections.abc import Mapping
 
 from octopii.compat.init_state import source_statements
 from octopii.typed.encoding.layouts import MAX_CACHED_LAYOUTS
+from octopii.typed.encoding.pydantic_models import declared_factory
+from octopii.typed.evolution.defaults import is_varying
 from octopii.typed.fields.declarations import StateField
 from octopii.typed.fields.values import DeclaredType
 from octopii.typed.problems import declaration
 
-_SUSPECT_CALL = re.compile(r"(?<![a-z])(token|secret|uuid|u?rand|choice|generate|(utc)?now|(date)?time)[\w.]*\(")
-"""Only such calls and records are evaluated again. Others may be slow or have an effect, as `next(ids)` has."""
+_SUSPECT_CALL = re.compile(r"(token|secret|uuid|choice|generate|(?<![a-z])(u?rand|(utc)?now|(date)?time))[\w.]*\(")
+"""Only such calls, and records whose factories vary, are evaluated again. Others may be slow or have effects."""
 
 
 def require_constant_start(state_machine: object, again: object | None, fields: Mapping[str, StateField]) -> None:
@@ -41,13 +43,13 @@ def _has_generated_default(cls: type, name: str, declared_type: DeclaredType) ->
     """Whether the source of a default gives two different values. Python itself evaluates it once in a process."""
     base = next(each for each in cls.__mro__ if name in vars(each))
     encode = declared_type.codec.encode
-    # A record can get a value from a default factory.
-    records = [f"{each.cls.__name__}(" for each in declared_type.records.values() if each.default_factories()]
+    factories = (each for record in declared_type.records.values() for each in record.default_factories().values())
+    may_use_factory = any(is_varying(declared_factory(each)) for each in factories)
     for statement in source_statements(base):
         match statement:
             case ast.AnnAssign(ast.Name(target), _, ast.expr() as default) | ast.Assign([ast.Name(target)], default):
                 source = ast.unparse(default)
-                is_suspect = _SUSPECT_CALL.search(source.lower()) or any(each in source for each in records)
+                is_suspect = may_use_factory or _SUSPECT_CALL.search(source.lower())
                 if target == name and is_suspect and "next(" not in source:
                     # The expression may need names that are gone, such as the locals of a function.
                     with contextlib.suppress(Exception):

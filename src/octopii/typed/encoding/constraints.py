@@ -1,0 +1,60 @@
+"""The constraints of pydantic outside its models, such as `PositiveInt`. `Codec` ignores them there.
+
+Callers check those of a parameter. To check any other would change what stored commands do, so they cause a warning.
+"""
+
+from collections.abc import Callable
+from typing import Any
+
+from msgspec import Meta
+
+from octopii.typed.encoding.codec import Codec
+from octopii.typed.encoding.hints import split_hint
+from octopii.typed.encoding.pydantic_fields import find_constraints
+from octopii.typed.encoding.pydantic_models import is_pydantic_dataclass
+from octopii.typed.encoding.records import record_from_class
+from octopii.typed.leniency import warn_once
+
+
+def has_constraints(hint: Any) -> bool:
+    """Whether a hint has such constraints outside any record. A `Meta` beside them takes their place."""
+    _, arguments, metadata = split_hint(hint)
+    is_own = bool(find_constraints(metadata)) and not any(isinstance(each, Meta) for each in metadata)
+    return is_own or any(map(has_constraints, arguments))
+
+
+def warn_of_ignored(where: str) -> None:
+    """Say that the constraints of a field or parameter have no effect."""
+    warn_once(f"{where} has constraints of pydantic, which are not checked there: use msgspec.Meta")
+
+
+def warn_of_records(codec: Codec) -> None:
+    """Warn of the fields with such constraints in the records of a type, unless pydantic checks these records."""
+    for cls, arguments, _ in (split_hint(node.cls) for node in codec.types if hasattr(node, "cls")):
+        if not is_pydantic_dataclass(cls) and (record := record_from_class(cls, arguments)):
+            for name in (name for name, hint in record.hints.items() if has_constraints(hint)):
+                warn_of_ignored(f"{cls.__name__}.{name}")
+
+
+def constraint_check(hint: Any, where: str) -> Callable[[Any], str] | None:
+    """Return a function that says why pydantic refuses a value, or returns "". None if there is nothing to check."""
+    if not has_constraints(hint):
+        return None
+    try:
+        import pydantic
+
+        adapter = pydantic.TypeAdapter(hint, config=pydantic.ConfigDict(arbitrary_types_allowed=True))
+    except Exception:  # noqa: BLE001  (such as a pattern that it cannot compile; valid calls have to go on)
+        warn_of_ignored(where)
+        return None
+
+    def check(value: Any) -> str:
+        try:
+            adapter.validate_python(value)
+        except pydantic.ValidationError as error:
+            return error.errors()[0]["msg"]
+        except Exception:  # noqa: BLE001  (a validator of the user may expect the raw input of a request)
+            warn_of_ignored(where)
+        return ""
+
+    return check
