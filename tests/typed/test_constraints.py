@@ -1,5 +1,6 @@
 """Callers check the constraints of pydantic on a parameter. In other places outside a model, they cause a warning."""
 
+from collections import deque
 from dataclasses import dataclass
 from decimal import Decimal
 from typing import Annotated, Literal
@@ -78,7 +79,9 @@ class Validated:
     [
         (PositiveInt | Literal[-1], -1),
         (Annotated[int, msgspec.Meta(ge=0), Field(ge=0)], 0),
-        (Annotated[list[Validated], Field(max_length=1)], [Validated()]),
+        (list[Validated], [Validated()]),
+        (Annotated[pydantic.Base64Bytes, Field(max_length=30)], b"abc"),
+        (deque[PositiveInt], deque([1])),
     ],
 )
 def test_value_that_pydantic_accepts_passes(hint, value, fresh_log):
@@ -95,6 +98,22 @@ def test_constraint_that_pydantic_cannot_check_only_warns(hint, fresh_log):
     """Valid calls have to go on."""
     taking(hint).encode("a")
     assert fresh_log.messages[0].endswith(f"take(): value {IGNORED}")
+
+
+def test_models_in_a_constrained_list_are_not_validated_again(fresh_log):
+    """A validator need not accept its own result."""
+
+    class Price(pydantic.BaseModel):
+        cents: int
+
+        @pydantic.model_validator(mode="after")
+        def from_euros(self):
+            self.cents *= 100
+            return self
+
+    taking(Annotated[list[Price], Field(min_length=1)]).encode([price := Price(cents=1)])
+    assert price.cents == 100
+    assert fresh_log.messages[0].endswith(IGNORED)
 
 
 def test_class_without_transactions_only_warns(caplog):

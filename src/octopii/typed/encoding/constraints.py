@@ -9,11 +9,24 @@ from typing import Any
 from msgspec import Meta
 
 from octopii.typed.encoding.codec import Codec
-from octopii.typed.encoding.hints import split_hint
+from octopii.typed.encoding.hints import Hint, split_hint
 from octopii.typed.encoding.pydantic_fields import find_constraints
-from octopii.typed.encoding.pydantic_models import is_pydantic_dataclass
+from octopii.typed.encoding.pydantic_models import is_model, is_pydantic_dataclass
 from octopii.typed.encoding.records import record_from_class
+from octopii.typed.encoding.stored_types import BoundedDeque
 from octopii.typed.leniency import warn_once
+
+_BROKEN_BOUNDS = (
+    "_than",
+    "_than_equal",
+    "too_short",
+    "too_long",
+    "multiple_of",
+    "pattern_mismatch",
+    "_digits",
+    "_places",
+)
+"""How the types of these errors of pydantic end. Its other errors may concern a value that it has parsed before."""
 
 
 def has_constraints(hint: Any) -> bool:
@@ -28,17 +41,25 @@ def warn_of_ignored(where: str) -> None:
     warn_once(f"{where} has constraints of pydantic, which are not checked there: use msgspec.Meta")
 
 
+def _find_records(codec: Codec) -> list[Hint]:
+    hints = (split_hint(node.cls) for node in codec.types if hasattr(node, "cls"))
+    return [each for each in hints if each.origin is not BoundedDeque]
+
+
 def warn_of_records(codec: Codec) -> None:
     """Warn of the fields with such constraints in the records of a type, unless pydantic checks these records."""
-    for cls, arguments, _ in (split_hint(node.cls) for node in codec.types if hasattr(node, "cls")):
+    for cls, arguments, _ in _find_records(codec):
         if not is_pydantic_dataclass(cls) and (record := record_from_class(cls, arguments)):
             for name in (name for name, hint in record.hints.items() if has_constraints(hint)):
                 warn_of_ignored(f"{cls.__name__}.{name}")
 
 
-def constraint_check(hint: Any, where: str) -> Callable[[Any], str] | None:
-    """Return a function that says why pydantic refuses a value, or returns "". None if there is nothing to check."""
+def constraint_check(hint: Any, codec: Codec, where: str) -> Callable[[Any], str] | None:
+    """Return a function that says which constraint a value breaks, or returns "". None if there is nothing to check."""
     if not has_constraints(hint):
+        return None
+    if any(is_model(cls) or record_from_class(cls, arguments) for cls, arguments, _ in _find_records(codec)):
+        warn_of_ignored(where)  # pydantic would validate the records again, and could refuse valid ones
         return None
     try:
         import pydantic
@@ -52,7 +73,7 @@ def constraint_check(hint: Any, where: str) -> Callable[[Any], str] | None:
         try:
             adapter.validate_python(value)
         except pydantic.ValidationError as error:
-            return error.errors()[0]["msg"]
+            return next((each["msg"] for each in error.errors() if each["type"].endswith(_BROKEN_BOUNDS)), "")
         except Exception:  # noqa: BLE001  (a validator of the user may expect the raw input of a request)
             warn_of_ignored(where)
         return ""
