@@ -53,6 +53,7 @@ INCLUDED = {
     "CHANGELOG.md": "changes.md",
     "CONTRIBUTING.md": "contributing.md",
     "bench/README.md": "benchmark-programs.md",
+    "examples/metering/README.md": "example-project.md",
 }
 
 SIGNATURE_REPAIRS = {
@@ -71,8 +72,9 @@ def _link_included_pages(_app: Sphinx, _page: str, source: list[str]) -> None:
 
 
 def _link_from_included_pages(_app: Sphinx, _path: Path, _page: str, source: list[str]) -> None:
-    """Do the same for links from the changelog to the measurements. The directive `include` then removes "docs/"."""
-    source[0] = source[0].replace("](bench/README.md", f"](docs/{INCLUDED['bench/README.md']}")
+    """Do the same for links from the changelog to such pages. The directive `include` then removes "docs/"."""
+    for path in ("bench/README.md", "examples/metering/README.md"):
+        source[0] = source[0].replace(f"]({path}", f"](docs/{INCLUDED[path]}")
 
 
 def _add_help_of_commands(_app: Sphinx, page: str, source: list[str]) -> None:
