@@ -194,12 +194,12 @@ class UpgradeCoordinator:
 class ClusterUpgrades(UpgradeCoordinator):
     """Activates the cluster version, and `transactional=True` once all members declare it for the same classes.
 
-    The refusals of `Replicated` begin and end in the same way, as further names among these classes.
-
     Both change what ordinary commands do, and no caller asks for them. So the leader puts the activation before the
     commands that are queued, and after a start it holds them briefly for members that have not reported yet.
     After that time, only a new cluster activates without them: it has no earlier program to go back to.
     Until its first activation, each member of a new cluster also holds the queries of the user's state machine.
+
+    The refusals of `Replicated` begin and end in the same way, as further names among these classes.
     """
 
     _subject = "Octopii's formats"

@@ -50,6 +50,7 @@ def _has_generated_default(cls: type, name: str, declared_type: DeclaredType) ->
             case ast.AnnAssign(ast.Name(target), _, ast.expr() as default) | ast.Assign([ast.Name(target)], default):
                 source = ast.unparse(default)
                 is_suspect = may_use_factory or _SUSPECT_CALL.search(source.lower())
+                # `next(ids)` gives every process the same value, although a second call gives another.
                 if target == name and is_suspect and "next(" not in source:
                     # The expression may need names that are gone, such as the locals of a function.
                     with contextlib.suppress(Exception):
