@@ -4,14 +4,14 @@ Older data gets them for the fields that it lacks. Snapshots record them, so an 
 """
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import date, time
 from typing import Any, Final
 
 import msgspec
 
 from octopii.typed.encoding.codec import Codec
-from octopii.typed.encoding.pydantic_models import CONSTANT_FACTORIES
+from octopii.typed.encoding.pydantic_models import CONSTANT_FACTORIES, declared_factory
 from octopii.typed.encoding.records import Constant, Record, record_from_class
 from octopii.typed.encoding.sorted_sets import with_sorted_sets
 from octopii.typed.encoding.stored_types import encode
@@ -44,6 +44,14 @@ def is_varying(factory: Callable[[], Any]) -> bool:
         return _may_be_now(first) or any(each != encoded for each in others)
     except Exception:  # noqa: BLE001  (user code: whoever needs the default gets this error)
         return False
+
+
+def find_varying_fields(records: Iterable[Record]) -> Iterator[str]:
+    """Yield "<class>.<field>" for each default factory of these records that varies. This calls them."""
+    for record in records:
+        for name, factory in record.default_factories().items():
+            if is_varying(declared_factory(factory)):
+                yield f"{record.cls.__name__}.{name}"
 
 
 def is_plainly_constant(factory: Any) -> bool:

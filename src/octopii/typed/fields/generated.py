@@ -9,8 +9,7 @@ from collections.abc import Mapping
 
 from octopii.compat.init_state import source_statements
 from octopii.typed.encoding.layouts import MAX_CACHED_LAYOUTS
-from octopii.typed.encoding.pydantic_models import declared_factory
-from octopii.typed.evolution.defaults import is_varying
+from octopii.typed.evolution.defaults import find_varying_fields
 from octopii.typed.fields.declarations import StateField
 from octopii.typed.fields.values import DeclaredType
 from octopii.typed.problems import declaration
@@ -43,8 +42,7 @@ def _has_generated_default(cls: type, name: str, declared_type: DeclaredType) ->
     """Whether the source of a default gives two different values. Python itself evaluates it once in a process."""
     base = next(each for each in cls.__mro__ if name in vars(each))
     encode = declared_type.codec.encode
-    factories = (each for record in declared_type.records.values() for each in record.default_factories().values())
-    may_use_factory = any(is_varying(declared_factory(each)) for each in factories)
+    may_use_factory = any(find_varying_fields(declared_type.records.values()))
     for statement in source_statements(base):
         match statement:
             case ast.AnnAssign(ast.Name(target), _, ast.expr() as default) | ast.Assign([ast.Name(target)], default):
