@@ -198,6 +198,21 @@ def test_node_that_joins_a_cluster_without_rolling_deploys_does_not_turn_it_on()
 
 
 @pytest.mark.slow
+def test_node_that_joins_with_the_same_code_advises_the_setting():
+    """The members already run the same code, so only the setting can end the warning."""
+    cluster = started(Lenient, code="a")
+    accepts(cluster)
+    for node_id in cluster.nodes:
+        change(cluster, node_id, Strict, code="b")
+    add_learner(cluster, 4, Strict, "b")
+    cluster.world.run(10.0)
+    assert "set rolling_deploys=True on all members" in warnings(cluster, "program")[0]
+    for node_id in cluster.nodes:
+        change(cluster, node_id, Strict, code="b", rolling_deploys=True)
+    assert (active(cluster)[:1], warnings(cluster, "program")) == ("b", [])
+
+
+@pytest.mark.slow
 def test_rolling_deploys_survives_a_restart_in_the_middle_of_a_restore():
     """The node has the results of the backup's commands, and no name yet."""
     cluster = started(Lenient, members=1)

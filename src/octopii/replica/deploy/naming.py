@@ -169,10 +169,12 @@ class Naming:
         reasons += [f"node {member} is absent or has halted" for member in absent]
         if not reasons:
             return ""
+        remedy = "start all members with the same one"
+        if any(each.program and not each.wants_name for each in reports.values()):
+            remedy = "set rolling_deploys=True on all members, and restart them one by one without another change"
         return (
             f"the log names no program yet, so a change of commands needs octopii deploy pause: node {own_id} runs "
-            f"{own}, but {', '.join(reasons)}; start all members with the same one"
-            + (f"; {removal_advice(absent[0])}" if absent else "")
+            f"{own}, but {', '.join(reasons)}; {remedy}" + (f"; {removal_advice(absent[0])}" if absent else "")
         )
 
     def _packages_warning(self, reports: Reports) -> str:
