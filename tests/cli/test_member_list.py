@@ -13,7 +13,7 @@ from tests.cli.processes import invoke
 from tests.node.cluster import TIMEOUT
 from tests.readiness import why_not_ready
 from tests.support.processes import ProcessCluster, retried, toml
-from tests.waiting import eventually
+from tests.waiting import eventually, until
 
 pytestmark = pytest.mark.integration
 
@@ -145,6 +145,33 @@ def test_a_backup_is_restored_with_the_same_option_on_all_nodes(pods, source):
         assert await pods.settled() == [4, 2, 3]
         assert set((await pods.ask_each(b"GET key")).values()) == {b"saved"}
         assert set((await pods.ask_each(b"GET later")).values()) == {b"write"}
+
+    asyncio.run(play())
+
+
+def test_restore_on_one_emptied_node_warns_until_all_are_emptied(pods):
+    """The other nodes keep the cluster going, so the status alone would look like a success."""
+
+    async def play() -> None:
+        await pods.start(1, 2, 3)
+        async with Client(pods.names) as client:
+            await retried(client, b"SET key saved")
+            await pods.run("snapshot", "save", backup := str(pods.directory / "backup"))
+            await retried(client, b"SET key mistaken")
+        pods.wipe(1)
+        pods.options = ["--restore", backup]
+        await pods.start(1)
+        await until(lambda: "has not restored" in pods.log_of(1), "the node warns")
+
+        pods.wipe(1, 2, 3)
+        await pods.start(1, 2, 3)
+        assert await pods.settled() == [1, 2, 3]
+        assert set((await pods.ask_each(b"GET key")).values()) == {b"saved"}
+        await pods.end(1, 2, 3)
+        assert "has not restored" not in pods.log_of(2)
+
+        await pods.start(1)
+        assert "before, and continues with its own data" in pods.log_of(1)
 
     asyncio.run(play())
 

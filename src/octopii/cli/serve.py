@@ -370,6 +370,8 @@ def _watch(node: BlockingNode, stop: _StopSignal, restore: Restore | None) -> No
             if restore is not None and restore.is_running and status:
                 notifier.report(status)  # copying a large backup keeps the node's thread busy
             continue
+        if restore is not None:
+            restore.check_cluster(config, status["cluster_id"])
         # A removed node may be taken back. One with another history has to be seen, and not restarted.
         stays = (config.members and status["was_removed"]) or status["has_other_history"]
         if status["refused"] is not None and not stays:
