@@ -15,6 +15,9 @@ import octopii
 
 PACKAGES = ["", ".errors", ".http", ".machines", ".raft", ".sim", ".sql", ".testing", ".typed", ".walrus"]
 PACKAGES += [".django", ".otel"]
+CLASSES = {".testing.cluster": ["LocalCluster"]}
+"""Public classes in modules whose other names are internal."""
+
 PROTOCOL = re.compile(r"__(a?enter|a?exit|a?iter|a?next|await|call|contains|len|[gs]etitem)__")
 
 
@@ -37,7 +40,8 @@ def members(cls):
     for base in bases:
         if inspect.isfunction(init := inspect.unwrap(vars(base).get("__init__"))):
             names |= stored_attributes(init)
-    return {name for name in names if not name.startswith("_") or PROTOCOL.fullmatch(name)}
+    # An attribute whose name is no identifier is a marker of Octopii's own.
+    return {name for name in names if (name.isidentifier() and name[0] != "_") or PROTOCOL.fullmatch(name)}
 
 
 def stored_attributes(function):
@@ -68,11 +72,11 @@ def parameters(value):
 def public_names():
     """Yield a line for each exported name, and for each member of a class."""
     seen = set()
-    for package in PACKAGES:
+    for package in [*PACKAGES, *CLASSES]:
         if importlib.util.find_spec(f"octopii{package}") is None:
             continue
         module = importlib.import_module(f"octopii{package}")
-        for name in sorted(exported_names(module)):
+        for name in CLASSES.get(package) or sorted(exported_names(module)):
             value = getattr(module, name)
             yield f"{module.__name__}:{name}{parameters(value)}"
             if inspect.isclass(value) and value not in seen:

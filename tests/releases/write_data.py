@@ -10,6 +10,7 @@ Each archive has a JSON file beside it, with the values that the release itself 
 
 A program may have `settings` for its nodes. With `has_archive`, its data includes a continuous backup. With
 `first_program`, the cluster begins under that name and is deployed after the first round, so all nodes have snapshots.
+With `create_first`, it has that state machine until then.
 With `earlier_releases`, each of these first writes one round to the same directories, which needs the git history.
 With `python`, the name of the program has that version, whichever Python runs it. None of this applies to the samples
 of `write_deploys.py`.
@@ -75,8 +76,9 @@ def write_cluster(program, directory, ending):
     """Write the data of three members. One client has a session throughout, and another one for the second round."""
     configs = create_configs(program, directory)
     at_first = {"program": program.first_program} if hasattr(program, "first_program") else {}
+    create_first = getattr(program, "create_first", program.create)
     with contextlib.ExitStack() as until_stopped, OctopiiRuntime() as runtime:
-        nodes = {number: start_node(runtime, each | at_first, program.create()) for number, each in configs.items()}
+        nodes = {number: start_node(runtime, each | at_first, create_first()) for number, each in configs.items()}
         wait_until_settled(program, nodes)
         if not nodes[1].is_leader:  # after an upgrade
             nodes[1].transfer_leader(1)

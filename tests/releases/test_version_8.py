@@ -1,0 +1,33 @@
+"""What cluster version 8 stores and no query shows: the data of `programs_1_7.py`, from release 1.7 on."""
+
+import pytest
+
+from octopii.wire.entries import ActivateClusterVersion
+from tests.releases.programs_1_7 import Lenient, RefusalsAndInput, Strict
+from tests.releases.stored import CLUSTER_VERSIONS, load_state, logged, running, unpack
+
+RELEASES = [release for release, version in CLUSTER_VERSIONS.items() if version >= 8]
+
+pytestmark = [pytest.mark.integration, pytest.mark.parametrize("release", RELEASES)]
+
+
+@pytest.mark.parametrize("member", ["node-1", "node-3"], ids=["log", "snapshot"])
+def test_refusals_are_still_in_effect(tmp_path, release, member):
+    """They do not have to begin anew after an upgrade."""
+    unpack(release, "refusals-and-input", "stopped", tmp_path)
+    assert load_state(Strict, tmp_path / member).program.transactional.activated == ("Calendar", "Calendar+Replicated")
+
+
+def test_refusals_stay_ended(tmp_path, release):
+    """The member's snapshot has the refusals, and an entry after it ends them."""
+    unpack(release, "changed-base", "stopped", tmp_path)
+    assert logged(tmp_path / "node-1", ActivateClusterVersion)[-1].transactional == ("Calendar-Replicated",)
+    assert load_state(Lenient, tmp_path / "node-1").program.transactional.activated == ("Calendar",)
+
+
+def test_record_of_rolling_deploys_is_recognised(tmp_path, release):
+    """An empty file keeps the default of `Replicated`, until the setting is False."""
+    unpack(release, "refusals-and-input", "stopped", tmp_path)
+    assert len(list(tmp_path.glob("node-?/octopii-rolling-deploys"))) == 3
+    with running(Strict, tmp_path, rolling_deploys=False, **RefusalsAndInput.settings):
+        assert list(tmp_path.glob("node-?/octopii-rolling-deploys")) == []
