@@ -82,12 +82,28 @@ class Validated:
         (list[Validated], [Validated()]),
         (Annotated[pydantic.Base64Bytes, Field(max_length=30)], b"abc"),
         (deque[PositiveInt], deque([1])),
+        (Annotated[Decimal, Field(gt=0)], Decimal("Infinity")),
     ],
 )
-def test_value_that_pydantic_accepts_passes(hint, value, fresh_log):
+def test_value_that_meets_its_constraints_passes(hint, value, fresh_log):
     """It causes no warning either."""
     taking(hint).encode(value)
     assert not fresh_log.messages
+
+
+@pytest.mark.parametrize(
+    ("hint", "value"),
+    [
+        (pydantic.FiniteFloat, float("inf")),
+        (Annotated[Decimal, Field(gt=0)], Decimal("-Infinity")),
+        (Annotated[Decimal, Field(gt=0)], Decimal("NaN")),
+        (Annotated[Decimal, Field(max_digits=5)], Decimal("Infinity")),
+    ],
+)
+def test_infinity_and_nan_outside_the_constraints_are_refused(hint, value):
+    """Pydantic has an error of its own for them, which would hide the bound."""
+    with pytest.raises(TypeError, match="Input should be"):
+        taking(hint).encode(value)
 
 
 @pytest.mark.parametrize(

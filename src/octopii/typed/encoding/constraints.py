@@ -3,6 +3,7 @@
 Callers check those of a parameter. To check any other would change what stored commands do, so they cause a warning.
 """
 
+import contextlib
 from collections.abc import Callable
 from typing import Any
 
@@ -25,6 +26,7 @@ _BROKEN_BOUNDS = (
     "pattern_mismatch",
     "_digits",
     "_places",
+    "finite_number",
 )
 """How the types of these errors of pydantic end. Its other errors may concern a value that it has parsed before."""
 
@@ -64,10 +66,14 @@ def constraint_check(hint: Any, codec: Codec, where: str) -> Callable[[Any], str
     try:
         import pydantic
 
-        adapter = pydantic.TypeAdapter(hint, config=pydantic.ConfigDict(arbitrary_types_allowed=True))
+        config = pydantic.ConfigDict(arbitrary_types_allowed=True)
+        adapter = pydantic.TypeAdapter(hint, config=config)
     except Exception:  # noqa: BLE001  (such as a pattern that it cannot compile; valid calls have to go on)
         warn_of_ignored(where)
         return None
+    # By default, pydantic refuses an infinite `Decimal` that meets its bounds. With a limit of digits, it has to.
+    with contextlib.suppress(Exception):
+        adapter = pydantic.TypeAdapter(hint, config=config | {"allow_inf_nan": True})
 
     def check(value: Any) -> str:
         try:
