@@ -98,6 +98,9 @@ def test_value_that_meets_its_constraints_passes(hint, value, fresh_log):
         (Annotated[Decimal, Field(gt=0)], Decimal("-Infinity")),
         (Annotated[Decimal, Field(gt=0)], Decimal("NaN")),
         (Annotated[Decimal, Field(max_digits=5)], Decimal("Infinity")),
+        (Annotated[Decimal | int, Field(gt=0)], Decimal("NaN")),
+        (Annotated[Decimal, pydantic.AfterValidator(abs), Field(max_digits=5)], Decimal("Infinity")),
+        (list[Annotated[Decimal, BeforeValidator(Decimal), Field(gt=0)]], [Decimal(-5), Decimal("NaN")]),
     ],
 )
 def test_infinity_and_nan_outside_the_constraints_are_refused(hint, value):

@@ -67,21 +67,25 @@ def constraint_check(hint: Any, codec: Codec, where: str) -> Callable[[Any], str
         import pydantic
 
         config = pydantic.ConfigDict(arbitrary_types_allowed=True)
-        adapter = pydantic.TypeAdapter(hint, config=config)
+        adapters = [pydantic.TypeAdapter(hint, config=config)]
     except Exception:  # noqa: BLE001  (such as a pattern that it cannot compile; valid calls have to go on)
         warn_of_ignored(where)
         return None
     # By default, pydantic refuses an infinite `Decimal` that meets its bounds. With a limit of digits, it has to.
+    # The default adapter decides if the lenient one fails, as it does when it compares NaN with a bound in Python.
     with contextlib.suppress(Exception):
-        adapter = pydantic.TypeAdapter(hint, config=config | {"allow_inf_nan": True})
+        adapters.insert(0, pydantic.TypeAdapter(hint, config=config | {"allow_inf_nan": True}))
 
     def check(value: Any) -> str:
-        try:
-            adapter.validate_python(value)
-        except pydantic.ValidationError as error:
-            return next((each["msg"] for each in error.errors() if each["type"].endswith(_BROKEN_BOUNDS)), "")
-        except Exception:  # noqa: BLE001  (a validator of the user may expect the raw input of a request)
-            warn_of_ignored(where)
+        for adapter in adapters:
+            try:
+                adapter.validate_python(value)
+            except pydantic.ValidationError as error:
+                return next((each["msg"] for each in error.errors() if each["type"].endswith(_BROKEN_BOUNDS)), "")
+            except Exception:  # noqa: BLE001  (a validator of the user may expect the raw input of a request)
+                continue
+            return ""
+        warn_of_ignored(where)
         return ""
 
     return check
