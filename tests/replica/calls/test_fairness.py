@@ -162,3 +162,30 @@ def test_burst_keeps_its_place_beside_an_occasional_short_timeout():
     loaded.offer(partial(loaded.write, cost=COST, timeout=60), [second], 60, 1, after=1)
     loaded.world.run(11)
     assert all(call.result for call in burst)
+
+
+def overload_by_pollers(loaded, duration):
+    """Return sixty clients that each call every two seconds, which is three times the capacity."""
+    pollers = [loaded.client() for _ in range(60)]
+    loaded.offer(partial(loaded.write, cost=COST), pollers, 3 / COST, duration)
+    return pollers
+
+
+def test_occasional_client_stays_quick_beside_a_refused_crowd():
+    """Clients that have had no turn for a while do not count as occasional ones."""
+    loaded = LoadedCluster()
+    occasional = [loaded.client() for _ in range(12)]
+    overload_by_pollers(loaded, 40)
+    calls = loaded.offer(partial(loaded.write, cost=COST), occasional, 1, 24, after=15)
+    loaded.world.run(40)
+    assert not failures(calls)
+    assert max(map(seconds, calls)) < 0.6
+
+
+def test_poller_gets_its_share_of_a_lasting_overload():
+    """Its calls all arrive at the same time between two rounds of shedding. An equal share is about three calls."""
+    loaded = LoadedCluster()
+    pollers = overload_by_pollers(loaded, 40)
+    loaded.world.run(40)
+    for poller in pollers:
+        assert sum(call.started_at > loaded.world.now - 20 for call in poller.calls if call.result) >= 2

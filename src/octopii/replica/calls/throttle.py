@@ -13,6 +13,7 @@ A *flow* is the commands of one connection, or its queries. A flow keeps its ord
 Occasional clients and early deadlines may overtake older requests. The oldest requests then get as much time of the
 state machine as the overtakers have had, so a request waits at most about twice as long as it would in the log.
 Only an *urgent* request overtakes without that return, because it would otherwise miss its deadline.
+While calls are shed, the busy clients with the shortest timeout take turns, and owe each other nothing.
 """
 
 import heapq
@@ -26,7 +27,7 @@ from typing import Final
 import msgspec
 
 from octopii.base.call_cost import CallCost
-from octopii.base.units import timeout_class
+from octopii.base.units import TIMEOUT_STEP, timeout_class
 from octopii.errors import Overloaded, OverloadTimeout
 from octopii.program import peek_name, plain_calls
 from octopii.replica.calls.overload import Demand, Shedder, find_busy, is_hopeless
@@ -269,6 +270,9 @@ class Throttle:
             for each in firsts
         )
         repays = self._owed > 0 and not is_urgent
+        # Shedding is periodic, so in the order of arrival it could hit every call of a client that polls.
+        # In an overload, the clients with about the shortest timeout therefore take turns.
+        rotates_below = TIMEOUT_STEP * shortest if self._shedders else 0.0
 
         def place(number: int) -> tuple[bool, float, int]:
             """Order by arrival while the oldest are repaid. Otherwise occasional clients go first, then deadlines."""
@@ -276,10 +280,13 @@ class Throttle:
             first = flow.waiting[0]
             if repays:
                 return False, first.since, number
-            # A patient client needs turns in this order too, because an import may have all the oldest requests.
-            # The pause between these turns leaves at least half of the time to the short timeouts.
-            next_turn = flow.served_at + 2 * len(flows) * first.calls * flow.cost.seconds
-            return is_busy[number], min(first.refuse_at, max(first.since, next_turn) + shortest), number
+            if first.timeout < rotates_below:
+                turn = min(first.since, flow.served_at)
+            else:
+                # A patient client needs turns in this order too, because an import may have all the oldest requests.
+                # The pause between these turns leaves at least half of the time to the short timeouts.
+                turn = max(first.since, flow.served_at + 2 * len(flows) * first.calls * flow.cost.seconds)
+            return is_busy[number], min(first.refuse_at, turn + shortest), number
 
         # What is admitted at once ends at once. Two halves keep the state machine busy while one is replicated.
         room = BACKLOG_SECONDS + 2 * self._latency
@@ -302,9 +309,10 @@ class Throttle:
                     self._warns_until = now + MEMORY_SECONDS / 2
                 waited = now - ticket.since
                 self._admit(ticket)
+                has_its_turn = is_busy[number] and max(ticket.timeout, oldest.timeout) < rotates_below
                 if repays:
                     self._owed -= ticket.seconds
-                elif flow is not oldest.flow and not is_urgent:
+                elif not (flow is oldest.flow or is_urgent or has_its_turn):
                     self._owed += ticket.seconds
                 self._serve(flow.origin, _after_wait(ticket.request, waited), ticket.principal, waited)
             if flow.waiting:
@@ -364,7 +372,8 @@ class Throttle:
                 self._finish(*request)
         for key, flow in list(self.flows.items()):
             if not flow.waiting:
-                if now > flow.served_at + MEMORY_SECONDS and not flow.admitted_calls:
+                # A client whose calls are all refused is not idle. If it were forgotten, it would return as occasional.
+                if now > max(flow.served_at, flow.used_at) + MEMORY_SECONDS and not flow.admitted_calls:
                     del self.flows[key]
             elif node.connections.has_left(flow.origin):
                 self._remove(flow)
