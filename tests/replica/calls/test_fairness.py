@@ -182,10 +182,12 @@ def test_occasional_client_stays_quick_beside_a_refused_crowd():
     assert max(map(seconds, calls)) < 0.6
 
 
-def test_poller_gets_its_share_of_a_lasting_overload():
+@pytest.mark.parametrize("other_timeout", [TIMEOUT, TIMEOUT / 2])
+def test_poller_gets_its_share_of_a_lasting_overload(other_timeout):
     """Its calls all arrive at the same time between two rounds of shedding. An equal share is about three calls."""
     loaded = LoadedCluster()
     pollers = overload_by_pollers(loaded, 40)
+    loaded.offer(partial(loaded.write, cost=COST, timeout=other_timeout), [loaded.client()], 2, 40)
     loaded.world.run(40)
     for poller in pollers:
         assert sum(call.started_at > loaded.world.now - 20 for call in poller.calls if call.result) >= 2

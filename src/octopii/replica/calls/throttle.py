@@ -13,7 +13,7 @@ A *flow* is the commands of one connection, or its queries. A flow keeps its ord
 Occasional clients and early deadlines may overtake older requests. The oldest requests then get as much time of the
 state machine as the overtakers have had, so a request waits at most about twice as long as it would in the log.
 Only an *urgent* request overtakes without that return, because it would otherwise miss its deadline.
-While calls are shed, the busy clients with the shortest timeout take turns, and owe each other nothing.
+Busy clients whose calls are being shed take turns instead, and those with one timeout owe each other nothing.
 """
 
 import heapq
@@ -27,7 +27,7 @@ from typing import Final
 import msgspec
 
 from octopii.base.call_cost import CallCost
-from octopii.base.units import TIMEOUT_STEP, timeout_class
+from octopii.base.units import timeout_class
 from octopii.errors import Overloaded, OverloadTimeout
 from octopii.program import peek_name, plain_calls
 from octopii.replica.calls.overload import Demand, Shedder, find_busy, is_hopeless
@@ -270,9 +270,7 @@ class Throttle:
             for each in firsts
         )
         repays = self._owed > 0 and not is_urgent
-        # Shedding is periodic, so in the order of arrival it could hit every call of a client that polls.
-        # In an overload, the clients with about the shortest timeout therefore take turns.
-        rotates_below = TIMEOUT_STEP * shortest if self._shedders else 0.0
+        shed_class = timeout_class(oldest.timeout) if timeout_class(oldest.timeout) in self._shedders else None
 
         def place(number: int) -> tuple[bool, float, int]:
             """Order by arrival while the oldest are repaid. Otherwise occasional clients go first, then deadlines."""
@@ -280,12 +278,14 @@ class Throttle:
             first = flow.waiting[0]
             if repays:
                 return False, first.since, number
-            if first.timeout < rotates_below:
+            # A patient client needs turns in this order too, because an import may have all the oldest requests.
+            # The pause between these turns leaves at least half of the time to the short timeouts.
+            turn = flow.served_at + 2 * len(flows) * first.calls * flow.cost.seconds
+            if not self._shedders:
+                turn = max(first.since, turn)
+            elif timeout_class(first.timeout) in self._shedders:
+                # Shedding is periodic, so in the order of arrival it could hit every call of a client that polls.
                 turn = min(first.since, flow.served_at)
-            else:
-                # A patient client needs turns in this order too, because an import may have all the oldest requests.
-                # The pause between these turns leaves at least half of the time to the short timeouts.
-                turn = max(first.since, flow.served_at + 2 * len(flows) * first.calls * flow.cost.seconds)
             return is_busy[number], min(first.refuse_at, turn + shortest), number
 
         # What is admitted at once ends at once. Two halves keep the state machine busy while one is replicated.
@@ -309,7 +309,7 @@ class Throttle:
                     self._warns_until = now + MEMORY_SECONDS / 2
                 waited = now - ticket.since
                 self._admit(ticket)
-                has_its_turn = is_busy[number] and max(ticket.timeout, oldest.timeout) < rotates_below
+                has_its_turn = is_busy[number] and timeout_class(ticket.timeout) == shed_class
                 if repays:
                     self._owed -= ticket.seconds
                 elif not (flow is oldest.flow or is_urgent or has_its_turn):
