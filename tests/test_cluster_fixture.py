@@ -1,8 +1,10 @@
 """The fixture `octopii_cluster` gives a test real nodes, and their failures."""
 
+import asyncio
 import os
 import subprocess
 import sys
+import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -47,6 +49,24 @@ def test_a_paused_majority_answers_nothing(octopii_cluster: StartCluster) -> Non
         cluster.client.propose(b"SET a 1", timeout=0.5)
     cluster.resume()
     assert cluster.client.propose(b"SET a 2") == b"OK"
+
+
+def test_pause_returns_once_the_node_has_stopped(octopii_cluster: StartCluster) -> None:
+    """A callback that was already due could otherwise answer a later request."""
+    cluster = octopii_cluster(KvStateMachine, nodes=1)
+    rounds, has_ended = [], False
+
+    def work() -> None:
+        time.sleep(0.02)
+        rounds.append(None)
+        if not has_ended:
+            asyncio.get_running_loop().call_soon(work)
+
+    cluster.nodes[1]._thread.run_on_driver(lambda _driver: work())
+    cluster.pause(1)
+    before, has_ended = len(rounds), True
+    time.sleep(0.1)
+    assert len(rounds) == before
 
 
 def test_settings_and_size_can_be_chosen(octopii_cluster: StartCluster) -> None:
