@@ -175,6 +175,10 @@ class Round:
         try:
             return await client.call(Ledger.add, str(next(self._numbers)), is_priced)
         except (NotApplied, OutcomeUnknown):
+            if is_priced and not self._is_priced:
+                # A follower fails the call when it halts, but the leader has applied it. Its next answer shows that.
+                with contextlib.suppress(TimeoutError):
+                    await asyncio.wait_for(self._has_priced_answer.wait(), CALL_SECONDS)
             self._is_priced |= is_priced and not self._has_priced_answer.is_set()
             raise
 
