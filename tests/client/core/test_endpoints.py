@@ -166,6 +166,20 @@ def test_a_hint_just_after_a_move_is_followed_later(then: str, dialled: str | No
     assert links.dialled == ([dialled] if dialled else [])
 
 
+def test_client_that_returns_to_a_draining_connection_finds_the_leader_again() -> None:
+    """A node sends its hint only on a new connection, or if the leader changes."""
+    links = EndpointSelector(["a"], rng=random.Random(1), settings=ConnectionSettings())
+    links.maybe_connect(0.0)
+    links.on_connected("a", 1, 0.0)
+    links.on_leader_hint(2, "b", 0.0)
+    links.on_connected("b", 2, 0.01)
+    links.on_leader_hint(2, "b", 0.01)
+    links.on_refusal(0.02, try_other_node=True)
+    assert links.current == "a"
+    links.tick(links.next_wake(0.02, wanted=False))
+    assert links.current == "b"
+
+
 def test_a_node_that_keeps_to_itself_ignores_hints() -> None:
     """Without `follow_leader`, the client uses only the given address. The name of a leader ends the delay."""
     model = cluster(
