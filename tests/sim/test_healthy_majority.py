@@ -51,6 +51,12 @@ def test_the_healthy_majority_serves(simulate, case):
     assert simulate(kind, role, profile=profile).faults[kind] == 1
 
 
+@pytest.mark.heavy
+def test_client_that_is_refused_at_the_start_does_not_stay_at_a_follower():
+    """In this run, that follower gets slow links."""
+    assert Simulation(seed=302789264, profile="sick minority").run().faults["lasting slow links"] == 1
+
+
 BROKEN_RULES = {
     "lasting slow disk": "calls in time",
     "starvation": "calls in time",

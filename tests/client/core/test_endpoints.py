@@ -166,6 +166,63 @@ def test_a_hint_just_after_a_move_is_followed_later(then: str, dialled: str | No
     assert links.dialled == ([dialled] if dialled else [])
 
 
+def refused_by_the_leader():
+    """Return a selector that has gone back from the leader "b" to its draining connection to "a"."""
+    links = EndpointSelector(["a", "b"], rng=random.Random(1), settings=ConnectionSettings())
+    links.maybe_connect(0.0)
+    links.on_connected("a", 1, 0.0)
+    links.on_leader_hint(2, "b", 0.0)
+    links.on_connected("b", 2, 0.01)
+    links.on_leader_hint(2, "b", 0.01)
+    links.on_refusal(1.0, try_other_node=True)
+    assert links.current == "a"
+    return links
+
+
+def test_client_that_returns_to_a_draining_connection_finds_the_leader_again():
+    """A node sends its hint only on a new connection, or if the leader changes."""
+    links = refused_by_the_leader()
+    links.on_success()
+    assert links.next_wake(1.0, wanted=False) <= 1.0
+    links.tick(1.0)
+    assert links.current == "b"
+
+
+def test_old_hint_leads_a_client_back_only_once():
+    """Otherwise a leader that keeps refusing would fail every other try."""
+    links = refused_by_the_leader()
+    links.on_success()
+    links.tick(1.0)
+    links.on_refusal(1.5, try_other_node=True)
+    links.on_success()
+    links.tick(2.0)
+    assert links.current == "a"
+
+
+def test_old_hint_yields_to_a_new_one():
+    """The node that the client has returned to has become the leader."""
+    links = refused_by_the_leader()
+    links.on_leader_hint(1, "a", 1.0)
+    links.on_success()
+    links.tick(1.0)
+    assert links.current == "a"
+
+
+def test_old_hint_keeps_no_client_from_trying_another_node():
+    """The leader that it names may be partitioned."""
+    links = refused_by_the_leader()
+    links.tick(2.0)
+    assert links.current == "a"
+
+
+def test_old_hint_shortens_no_backoff():
+    """The second refusal leads back to the node that it names."""
+    links = refused_by_the_leader()
+    links.on_refusal(1.0, try_other_node=True)
+    links.tick(1.0)
+    assert not links.ready(1.0)
+
+
 def test_a_node_that_keeps_to_itself_ignores_hints() -> None:
     """Without `follow_leader`, the client uses only the given address. The name of a leader ends the delay."""
     model = cluster(
