@@ -270,7 +270,8 @@ class Throttle:
             for each in firsts
         )
         repays = self._owed > 0 and not is_urgent
-        shed_class = timeout_class(oldest.timeout) if timeout_class(oldest.timeout) in self._shedders else None
+        oldest_class = timeout_class(oldest.timeout)
+        is_shedding = oldest_class in self._shedders
 
         def place(number: int) -> tuple[bool, float, int]:
             """Order by arrival while the oldest are repaid. Otherwise occasional clients go first, then deadlines."""
@@ -309,7 +310,7 @@ class Throttle:
                     self._warns_until = now + MEMORY_SECONDS / 2
                 waited = now - ticket.since
                 self._admit(ticket)
-                has_its_turn = is_busy[number] and timeout_class(ticket.timeout) == shed_class
+                has_its_turn = is_shedding and is_busy[number] and timeout_class(ticket.timeout) == oldest_class
                 if repays:
                     self._owed -= ticket.seconds
                 elif not (flow is oldest.flow or is_urgent or has_its_turn):
