@@ -215,12 +215,25 @@ def test_old_hint_keeps_no_client_from_trying_another_node():
     assert links.current == "a"
 
 
-def test_old_hint_shortens_no_backoff():
-    """The second refusal leads back to the node that it names."""
+@pytest.mark.parametrize("has_succeeded", [False, True])
+def test_old_hint_shortens_no_backoff(has_succeeded):
+    """Further refusals lead back to the node that it names."""
     links = refused_by_the_leader()
+    if has_succeeded:
+        links.on_success()
+        links.on_refusal(1.0, try_other_node=False)
     links.on_refusal(1.0, try_other_node=True)
     links.tick(1.0)
-    assert not links.ready(1.0)
+    assert (links.current, links.ready(1.0)) == ("b", False)
+
+
+def test_old_hint_makes_no_closed_client_dial():
+    """A reply may arrive after the close."""
+    links = refused_by_the_leader()
+    links.close()
+    links.on_success()
+    links.tick(1.0)
+    assert links.dialled == []
 
 
 def test_a_node_that_keeps_to_itself_ignores_hints() -> None:
