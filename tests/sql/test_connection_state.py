@@ -7,7 +7,7 @@ import pytest
 from octopii import sql
 from octopii.sql.engine import database
 from octopii.sql.messages import Counters, Execute, Failure, Statement, Transaction, Try, decode_reply, encode
-from octopii.version import CONNECTION_STATE_VERSION
+from octopii.version import CONNECTION_STATE_VERSION, EMPTY_ROWS_VERSION
 from tests.sql.differential.members import apply, create_member
 from tests.sql.member import SEED, Member
 
@@ -145,6 +145,37 @@ def test_new_connection_runs_no_view():
     view = "CREATE VIEW v AS WITH m AS (SELECT work(a) i FROM t GROUP BY a) SELECT * FROM m x FULL JOIN m y USING (i)"
     Member("CREATE TABLE t (a)", INSERT, view, "DROP VIEW v", cls=Counting)
     assert calls == []
+
+
+def with_empty_row(option="contentless_delete", version=EMPTY_ROWS_VERSION):
+    """Return two members that have committed a row without a word. Only the second has restarted since."""
+    setup = [f"CREATE VIRTUAL TABLE t USING fts5(a, content='', {option}=1)"]
+    members = [member_with(setup, version=version) for _ in range(2)]
+    for member in members:
+        commit(member, ["INSERT INTO t VALUES ('')"])
+    members[1].restart()
+    return members
+
+
+@pytest.mark.parametrize("option", ["contentless_delete", "contentless"])
+def test_row_without_a_word_counts_for_no_later_transaction(option):
+    """FTS5 would add it to the next segment that the connection writes. An option can be abbreviated."""
+    running, restarted = with_empty_row(option)
+    assert commit(running, [INSERT]) == commit(restarted, [INSERT])
+
+
+def test_row_without_a_word_counts_as_before_in_an_earlier_cluster_version():
+    """A member of release 1.6 counts it."""
+    running, restarted = with_empty_row(version=EMPTY_ROWS_VERSION - 1)
+    assert commit(running, [INSERT]) != commit(restarted, [INSERT])
+
+
+def test_row_without_a_word_from_an_earlier_cluster_version_is_forgotten():
+    """The new version may become active between two transactions of one connection."""
+    running, restarted = members = with_empty_row(version=EMPTY_ROWS_VERSION - 1)
+    for member in members:
+        member.environment.cluster_version = EMPTY_ROWS_VERSION
+    assert commit(running, [INSERT]) == commit(restarted, [INSERT])
 
 
 def test_table_with_the_name_of_a_shadow_table_is_hashed():

@@ -59,6 +59,12 @@ def test_databases_agree_with_new_seeds(sweep, tmp_path_factory, topics):
     sweep(check)
 
 
+@pytest.mark.heavy
+def test_databases_agree_after_a_row_without_a_word(tmp_path):
+    """A sweep has found this seed."""
+    assert compare(tmp_path, 946042035, ["contentless fts5", "rtree", "external fts5"], rounds=4).counts["Commit"]
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("name", representatives(SHORT_FUNCTIONS, "substr", "max"))
 def test_short_function_has_the_same_result_on_either_thread(tmp_path, name):

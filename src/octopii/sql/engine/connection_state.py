@@ -9,6 +9,8 @@ remembers has its own remedy:
 - It compiles statements differently under `defer_foreign_keys`. So they expire when that setting changes.
 - A DELETE without WHERE is not hashed, and neither are later runs of what FTS4 has compiled for it. So these expire.
 - FTS5 briefly stores a value of an earlier INSERT in its table NAME_docsize. So that table is not hashed.
+- FTS5 with `contentless_delete` counts a row without a word for its next segment, even after a commit. A rollback
+  resets that count. So from `EMPTY_ROWS_VERSION` on, an empty write is rolled back before each transaction.
 - The statements of a virtual table keep their count of steps. So near the limit, a new connection counts again.
 
 tests/sql/differential searches for further cases.
@@ -49,6 +51,8 @@ class ConnectionState:
         self.shadow_tables: Final = [name for _, name, kind, *_ in self._query("PRAGMA table_list") if kind == "shadow"]
         """The tables in which virtual tables keep their data."""
         self.unhashed_tables: Final = {name for name in self.shadow_tables if name.endswith("_docsize")}
+        self.empty_writes: Final[list[str]] = []
+        """For each table with `contentless_delete`, a statement that makes it join a transaction."""
         self._fts4_settings: set[str] = set()
         self._watched_tables: set[str] = set()  # a write to one of them changes the settings in memory
         for name in self.shadow_tables:
@@ -82,6 +86,10 @@ class ConnectionState:
             # FTS5 reads the version of its settings only when it looks a term up, and 'rebuild' stores that version.
             # A longer word would be a phrase in an index of trigrams, which may refuse phrases.
             self._query(f"SELECT 1 FROM {_quote(owner)}('zq9') LIMIT 1")
+        elif kind == "docsize":
+            # Only `contentless_delete` adds this column. The schema may abbreviate that option.
+            if any(name == "origin" for _, name, *_ in self._query(f"PRAGMA table_info({_quote(shadow_table)})")):
+                self.empty_writes.append(f"DELETE FROM {_quote(owner)} WHERE 0")
         elif kind == "segdir":
             settings = f"{owner}_stat"
             self._fts4_settings.add(settings)
