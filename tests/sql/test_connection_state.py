@@ -147,26 +147,40 @@ def test_new_connection_runs_no_view():
     assert calls == []
 
 
-def with_empty_row(option="contentless_delete", version=EMPTY_ROWS_VERSION):
+EMPTY_ROWS = {  # the option of the table, and what writes the row
+    "empty text": ("contentless_delete", ["INSERT INTO t VALUES ('')"]),
+    "abbreviated option": ("contentless", ["INSERT INTO t VALUES (NULL)"]),
+    "after the last segment": ("contentless_delete", [INSERT, "SAVEPOINT flush", "INSERT INTO t VALUES ('!')"]),
+    "trigger of an unhashed statement": ("contentless_delete", ["INSERT INTO u VALUES (1)", "DELETE FROM u"]),
+}
+
+
+def with_empty_row(case="empty text", version=EMPTY_ROWS_VERSION):
     """Return two members that have committed a row without a word. Only the second has restarted since."""
-    setup = [f"CREATE VIRTUAL TABLE t USING fts5(a, content='', {option}=1)"]
+    option, writes = EMPTY_ROWS[case]
+    setup = [
+        f"CREATE VIRTUAL TABLE t USING fts5(a, content='', {option}=1)",
+        "CREATE TABLE u (a)",
+        "CREATE TRIGGER emptied AFTER DELETE ON u BEGIN INSERT INTO t VALUES (''); END",
+    ]
     members = [member_with(setup, version=version) for _ in range(2)]
     for member in members:
-        commit(member, ["INSERT INTO t VALUES ('')"])
+        commit(member, writes)
     members[1].restart()
     return members
 
 
-@pytest.mark.parametrize("option", ["contentless_delete", "contentless"])
-def test_row_without_a_word_counts_for_no_later_transaction(option):
-    """FTS5 would add it to the next segment that the connection writes. An option can be abbreviated."""
-    running, restarted = with_empty_row(option)
+@pytest.mark.parametrize("case", EMPTY_ROWS)
+def test_row_without_a_word_counts_for_no_later_transaction(case):
+    """FTS5 would add it to the next segment that the connection writes."""
+    running, restarted = with_empty_row(case)
     assert commit(running, [INSERT]) == commit(restarted, [INSERT])
 
 
-def test_row_without_a_word_counts_as_before_in_an_earlier_cluster_version():
+@pytest.mark.parametrize("case", EMPTY_ROWS)
+def test_row_without_a_word_counts_as_before_in_an_earlier_cluster_version(case):
     """A member of release 1.6 counts it."""
-    running, restarted = with_empty_row(version=EMPTY_ROWS_VERSION - 1)
+    running, restarted = with_empty_row(case, version=EMPTY_ROWS_VERSION - 1)
     assert commit(running, [INSERT]) != commit(restarted, [INSERT])
 
 

@@ -33,6 +33,7 @@ class RowChanges:
         """Whether `ordered` is computed."""
         self.ignored_tables: set[str] = set()
         """Tables that briefly hold other values on each member; see `connection_state.py`."""
+        self.on_ignored_row: Callable[[apsw.PreUpdate], None] = lambda _row: None
         self.reset()
 
     def reset(self) -> None:
@@ -64,6 +65,7 @@ class RowChanges:
         if table.startswith("sqlite_"):  # the statistics of ANALYZE depend on the build
             return
         if table in self.ignored_tables:
+            self.on_ignored_row(row)
             return
         row_id = row.rowid if kind == apsw.SQLITE_DELETE else row.rowid_new  # 0 in a table without row ids
         try:

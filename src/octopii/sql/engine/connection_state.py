@@ -10,7 +10,7 @@ remembers has its own remedy:
 - A DELETE without WHERE is not hashed, and neither are later runs of what FTS4 has compiled for it. So these expire.
 - FTS5 briefly stores a value of an earlier INSERT in its table NAME_docsize. So that table is not hashed.
 - FTS5 with `contentless_delete` counts a row without a word for its next segment, even after a commit. A rollback
-  resets that count. So from `EMPTY_ROWS_VERSION` on, an empty write is rolled back before each transaction.
+  resets that count. So from `EMPTY_ROWS_VERSION` on, an empty write is rolled back before the next transaction.
 - The statements of a virtual table keep their count of steps. So near the limit, a new connection counts again.
 
 tests/sql/differential searches for further cases.
@@ -51,8 +51,9 @@ class ConnectionState:
         self.shadow_tables: Final = [name for _, name, kind, *_ in self._query("PRAGMA table_list") if kind == "shadow"]
         """The tables in which virtual tables keep their data."""
         self.unhashed_tables: Final = {name for name in self.shadow_tables if name.endswith("_docsize")}
-        self.empty_writes: Final[list[str]] = []
-        """For each table with `contentless_delete`, a statement that makes it join a transaction."""
+        self.due_rollbacks: Final[set[str]] = set()
+        """An empty write for each table that may have counted a row without a word."""
+        self._empty_writes: dict[str, str] = {}  # by the table NAME_docsize of each one with `contentless_delete`
         self._fts4_settings: set[str] = set()
         self._watched_tables: set[str] = set()  # a write to one of them changes the settings in memory
         for name in self.shadow_tables:
@@ -87,9 +88,10 @@ class ConnectionState:
             # A longer word would be a phrase in an index of trigrams, which may refuse phrases.
             self._query(f"SELECT 1 FROM {_quote(owner)}('zq9') LIMIT 1")
         elif kind == "docsize":
-            # Only `contentless_delete` adds this column. The schema may abbreviate that option.
-            if any(name == "origin" for _, name, *_ in self._query(f"PRAGMA table_info({_quote(shadow_table)})")):
-                self.empty_writes.append(f"DELETE FROM {_quote(owner)} WHERE 0")
+            # Only `contentless_delete` adds the third column. A search of the schema would miss its abbreviations.
+            columns = [name for _, name, *_ in self._query(f"PRAGMA table_info({_quote(shadow_table)})")]
+            if columns == ["id", "sz", "origin"]:
+                self._empty_writes[shadow_table] = f"DELETE FROM {_quote(owner)} WHERE 0"
         elif kind == "segdir":
             settings = f"{owner}_stat"
             self._fts4_settings.add(settings)
@@ -123,10 +125,20 @@ class ConnectionState:
         if table in self._fts4_settings:
             self._on_schema_change()
 
+    def on_unhashed_row(self, row: apsw.PreUpdate) -> None:
+        """A row of one of the `unhashed_tables` changes."""
+        sql = self._empty_writes.get(row.table_name)
+        if sql is None or (values := row.new) is None:
+            return
+        _, word_counts, _ = values
+        if isinstance(word_counts, bytes) and not any(word_counts):
+            self.due_rollbacks.add(sql)
+
     def on_unhashed_statement(self) -> None:
         """A DELETE that a virtual table compiles meanwhile would never report its rows."""
         if self.shadow_tables:
             self.must_expire = True
+            self.due_rollbacks.update(self._empty_writes.values())  # a trigger may write a row without a word
 
     def expire_statements(self) -> None:
         """Let SQLite compile each statement again before its next run, as it has to for a new authorizer."""
