@@ -192,6 +192,21 @@ def test_row_without_a_word_from_an_earlier_cluster_version_is_forgotten():
     assert commit(running, [INSERT]) == commit(restarted, [INSERT])
 
 
+@pytest.mark.parametrize(
+    "successor",
+    [
+        [FTS5, INSERT],
+        ["CREATE TABLE t_docsize (a, b, c)", "INSERT INTO t_docsize (a) VALUES (CAST(x'ff' AS TEXT))"],
+        ["CREATE TABLE t_docsize (a, b, c AS (a))", "INSERT INTO t_docsize (a) VALUES (1)"],
+    ],
+)
+def test_table_that_replaces_a_contentless_one_takes_rows_in_the_same_transaction(successor):
+    """The connection still knows the old table by that name."""
+    member = member_with(["CREATE VIRTUAL TABLE t USING fts5(a, content='', contentless_delete=1)"])
+    reply, _ = commit(member, ["DROP TABLE t", *successor])
+    assert not isinstance(decode_reply(reply).reply, Failure)
+
+
 def test_table_with_the_name_of_a_shadow_table_is_hashed():
     """An R-tree has no table NAME_docsize."""
     member = member_with(["CREATE VIRTUAL TABLE t USING rtree(id, a, b)", "CREATE TABLE t_docsize (a)"])

@@ -128,9 +128,12 @@ class ConnectionState:
     def on_unhashed_row(self, row: apsw.PreUpdate) -> None:
         """A row of one of the `unhashed_tables` changes."""
         sql = self._empty_writes.get(row.table_name)
-        if sql is None or (values := row.new) is None:
+        if sql is None:
             return
-        _, word_counts, _ = values
+        try:
+            _, word_counts, _ = row.new or ()
+        except (ValueError, apsw.RangeError):  # a DELETE, or this transaction has given the name to another table
+            return
         if isinstance(word_counts, bytes) and not any(word_counts):
             self.due_rollbacks.add(sql)
 
