@@ -24,8 +24,8 @@ from octopii.jobs.messages import (
     Work,
 )
 from octopii.store.messages import encode
-from tests.jobs.line_counts import lines_of
 from tests.jobs.tables import START, Table, add, done, take, work
+from tests.tracing import lines_of
 
 # --- max_running and rate ---------------------------------------------------------------------------------------------
 

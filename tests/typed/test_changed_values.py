@@ -6,7 +6,6 @@ import enum
 import functools
 import itertools
 import math
-import sys
 import threading
 from collections import deque
 from datetime import UTC, date, datetime, timedelta, timezone
@@ -22,6 +21,7 @@ from octopii import ApplyFailed, CommandError, TypedStateMachine, command, query
 from octopii.machines.composite import CompositeStateMachine
 from octopii.state_machine import ClockDriver, SnapshotChunks
 from octopii.testing.scratch import TemporaryDirectories
+from tests.tracing import calls_of
 from tests.typed.record_classes import Colour, Part, Size
 
 T = TypeVar("T")
@@ -242,16 +242,11 @@ def test_a_long_list_is_compared_with_no_more_calls_than_a_short_one():
     """All values of one field are compared together."""
 
     def count_calls(size):
-        made, calls, before = machine(list[Point], lambda _: [Point(1.0, 2.0)] * size)[0], [], sys.getprofile()
+        made = machine(list[Point], lambda _: [Point(1.0, 2.0)] * size)[0]
         run(made, "show")
-        sys.setprofile(lambda frame, event, _: calls.append(event))
-        try:
-            run(made, "show")
-        finally:
-            sys.setprofile(before)
-        return calls.count("call")
+        return calls_of(run, made, "show")
 
-    assert count_calls(100) <= count_calls(1) + 2  # a collection may run a finalizer
+    assert count_calls(100) <= count_calls(1)
 
 
 # --- the state --------------------------------------------------------------------------------------------------
