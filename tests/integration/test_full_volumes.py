@@ -16,6 +16,7 @@ from tests.cli.processes import octopii, one_line
 from tests.integration.software import require
 from tests.node.cluster import free_addresses
 from tests.support.processes import Server
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("mounts")]
 
@@ -55,6 +56,9 @@ def test_a_log_continues_when_another_program_frees_the_volume(volume):
     """The refused entry is not in it."""
     with Walrus(volume / "log") as log:
         log.append("orders", b"first")
+        # An idle log writes its marks after a second. If the volume fills during that write, the log is poisoned.
+        wait_until(lambda: not log.has_unmarked, "the marks of the idle log")
+        log.sync()
         with filled(volume), pytest.raises(LogFull):
             log.append("orders", b"refused")
         log.append("orders", b"second")
