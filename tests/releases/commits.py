@@ -15,6 +15,7 @@ COMMITS = {
     "1.4": "11072ac2",
     "1.5": "6be7233c",
     "1.6": "e1b20fa6",
+    "1.7": "14391507",
 }
 """The commit of each release, from the oldest to the newest."""
 
