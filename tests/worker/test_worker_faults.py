@@ -250,6 +250,47 @@ def test_a_keyboard_interrupt_that_no_signal_has_raised_ends_only_the_job(octopi
         client.enqueue(interrupt).result(5)
 
 
+@pytest.mark.parametrize("error", [SystemExit, KeyboardInterrupt])
+def test_an_exit_in_a_task_that_a_job_has_created_ends_only_the_job(octopii_cluster, error):
+    """An event loop lets these two exceptions out of any task."""
+    client = octopii_cluster(None, nodes=1).client
+
+    async def part(exits):
+        if exits:
+            raise error
+
+    @task
+    async def gather(exits: bool) -> str:
+        await asyncio.gather(part(exits))
+        return "done"
+
+    with BlockingWorker(client, gather):
+        with pytest.raises(JobFailed, match=error.__name__):
+            client.enqueue(gather, True).result(20)
+        assert client.enqueue(gather, False).result(20) == "done"
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_a_child_that_exits_in_a_task_of_a_job_does_not_go_on_as_a_worker(octopii_cluster):
+    """Only the worker's own process outlives `sys.exit`."""
+    client = octopii_cluster(None, nodes=1).client
+
+    async def fork():
+        if child := os.fork():
+            _, status = await asyncio.to_thread(os.waitpid, child, 0)
+            return os.waitstatus_to_exitcode(status)
+        signal.signal(signal.SIGALRM, signal.SIG_DFL)
+        signal.alarm(10)
+        sys.exit(3)
+
+    @task
+    async def forking() -> int:
+        return await asyncio.create_task(fork())
+
+    with BlockingWorker(client, forking):
+        assert client.enqueue(forking).result(20) == 3
+
+
 @pytest.mark.parametrize("is_async", [False, True])
 def test_a_job_that_waits_for_a_job_without_a_timeout_is_warned_once(octopii_cluster, caplog, is_async):
     """If all places of the workers wait, nothing runs any more."""
