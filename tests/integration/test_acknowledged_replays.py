@@ -5,12 +5,13 @@ import datetime
 import json
 import os
 import re
+import shutil
 import signal
 from pathlib import Path
 
 import pytest
 
-from octopii import BlockingClient, OctopiiError, sql
+from octopii import ApplyFailed, BlockingClient, OctopiiError, sql
 from octopii.replica.archiving import uploader
 from tests.cli.dev_process import Dev
 from tests.cli.processes import octopii
@@ -165,6 +166,42 @@ def test_an_export_ends_at_a_time_between_receipts(single):
     for source in ("node-1", single.archive):
         assert export(single, source, 100, "--until", time) == [100]
     assert "acknowledged" in export(single, single.archive, 90, "--until", time)
+
+
+@pytest.fixture
+def unchecked(tmp_path):
+    """A lost node whose archive has two sales, and no receipts."""
+    with open_tills(tmp_path, 1, settings='result_checks = "majority"') as tills:
+        assert [tills.call(Till.sell), tills.call(Till.sell)] == [100, 100]
+        tills.wait_for_archive()
+        tills.kill()
+        yield tills
+
+
+def test_a_restore_without_receipts_warns_of_commands_that_fail_on_its_host(unchecked, tmp_path):
+    """As the warning says, a new restore on the repaired host has the sales."""
+    with Tills(tmp_path / "restored", 1) as restored:
+        restored.serve([1], "unknown", "--restore", unchecked.archive)
+        warning = r"warning: 2 replayed commands without a receipt .* sell\(\) raised ValueError: .*'unknown'"
+        assert re.search(warning, restored.servers[1].log)
+        restored.stop([1])
+        shutil.rmtree(restored.directory / "node-1")
+        shutil.rmtree(restored.archive, ignore_errors=True)
+        restored.serve([1], 100, "--restore", unchecked.archive)
+        assert "without a receipt" not in restored.servers[1].log
+        restored.assert_all_have([100, 100])
+
+
+def test_an_export_does_not_warn_of_a_failure_that_a_receipt_confirms(single):
+    """The caller has got the same exception."""
+    single.serve([1], "unknown", "--program", "broken")
+    with pytest.raises(ApplyFailed):
+        single.call(Till.sell)
+    single.wait_for_archive()
+    single.kill()
+    ran = single.replay("unknown", "snapshot", "export", "node-1", "exported")
+    assert ran.returncode == 0, ran.stderr
+    assert b"without a receipt" not in ran.stderr
 
 
 def test_a_restore_of_other_rows_needs_accept_replay(tmp_path):
