@@ -1,5 +1,6 @@
 """A library that refuses a command's input with an `OSError` stops no replica of a transactional class."""
 
+import argparse
 import bz2
 import copy
 import ctypes
@@ -13,24 +14,27 @@ import shutil
 import smtplib
 import socket
 import ssl
+import sys
 import tarfile
 import time
 import urllib.error
 import zipfile
 from datetime import UTC, date, datetime
 from functools import partial
+from pathlib import Path
 from typing import Annotated
 from zoneinfo import ZoneInfo
 
 import msgspec
 import pytest
 
-from octopii import CommandError, TypedStateMachine, command
-from octopii.machines import IncrementalStateMachine
+from octopii import CommandError, StateMachine, TypedStateMachine, command
+from octopii.machines import CompositeStateMachine, IncrementalStateMachine
 from octopii.state_machine import ClockDriver, SnapshotChunks
+from octopii.testing import check_determinism
 from octopii.typed.local_errors import is_local_error
 from octopii.typed.transactional import class_key
-from octopii.version import INPUT_ERRORS_VERSION
+from octopii.version import ARGPARSE_VERSION, HOST_FAULTS_VERSION, INPUT_ERRORS_VERSION
 
 NANOSECONDS = 1.8e18
 NO_CERTIFICATE = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n"
@@ -83,6 +87,18 @@ def answer_with_503():
     response.raise_for_status()
 
 
+class HelpfulParser(argparse.ArgumentParser):
+    def error(self, message):
+        self.print_help()
+        sys.exit(2)
+
+
+def parse_line(line, convert=int, cls=argparse.ArgumentParser):
+    parser = cls(prog="book")
+    parser.add_argument("--hours", type=convert)
+    parser.parse_args(line.split())
+
+
 OS_ERRORS = {
     "datetime": partial(datetime.fromtimestamp, NANOSECONDS, UTC),
     "local datetime": partial(datetime.fromtimestamp, -NANOSECONDS),
@@ -103,7 +119,6 @@ OS_ERRORS = {
     "catalogue": lambda: gettext.GNUTranslations(io.BytesIO(b"text")),
     "kind of archive": partial(shutil.unpack_archive, "upload.text"),
     "image": partial(raise_in_library, OSError("image file is truncated")),
-    "shared library": partial(ctypes.CDLL, "libno-such-library.so"),
     "refused after gzip": partial(after, unzip_text, partial(raise_own, PermissionError("no archive"))),
     "gzip after a zone": partial(after, partial(ZoneInfo, "Mars"), unzip_text, KeyError),
     "refused after a zone": partial(after, partial(ZoneInfo, "Mars"), partial(raise_own, PermissionError()), KeyError),
@@ -137,13 +152,52 @@ FAULTS = {
     ),
 }
 
+MISSING_ON_A_HOST = {
+    "ctypes": partial(ctypes.CDLL, "libno-such-library.so"),
+    "cffi": lambda: package("cffi").FFI().dlopen("libno-such-library.so"),
+    "directory for a file": Path(__file__).parent.read_text,
+    "file for a directory": Path(__file__, "rates").read_text,
+    "own error after ctypes": partial(
+        after, partial(ctypes.CDLL, "libno-such-library.so"), partial(raise_own, OSError("found no library"))
+    ),
+}
+"""Under cluster version 8, these count as bad input."""
+
+BAD_LINES = {
+    "bad value": partial(parse_line, "--hours two"),
+    "unknown option": partial(parse_line, "--days 2"),
+    "help": partial(parse_line, "--help"),
+    "parser with its own exit": partial(parse_line, "--hours two", cls=HelpfulParser),
+    "refused after argparse": partial(
+        after, partial(parse_line, "--hours two"), partial(raise_own, PermissionError()), SystemExit
+    ),
+}
+
+OTHER_EXITS = {
+    "own exit": partial(sys.exit, "install the fonts"),
+    "exit of a library": partial(raise_in_library, SystemExit(1)),
+    "exit of a converter": partial(parse_line, "--hours 2", convert=lambda text: sys.exit("install the fonts")),
+    "parser reports a missing file": partial(
+        after, partial(open, "/nowhere/at/all"), partial(argparse.ArgumentParser().error, "no rates")
+    ),
+}
+
 PACKAGES = {
     "requests": lambda: package("requests").Request("GET", "no url").prepare(),
     "jinja2": lambda: package("jinja2").Environment(loader=package("jinja2").DictLoader({})).get_template("x"),
     "pandas": lambda: package("pandas").read_csv(io.BytesIO(b"a,b"), compression="gzip"),
 }
 
-CALLS = OS_ERRORS | OTHER_INPUTS | FAULTS | PACKAGES | {"503": answer_with_503}
+CALLS = (
+    OS_ERRORS
+    | OTHER_INPUTS
+    | FAULTS
+    | MISSING_ON_A_HOST
+    | BAD_LINES
+    | OTHER_EXITS
+    | PACKAGES
+    | {"503": answer_with_503}
+)
 
 
 class Plain(TypedStateMachine):
@@ -166,8 +220,47 @@ class Parser(Plain, transactional=True):
         unzip_text()
 
 
+class Lines(Plain, transactional=True): ...
+
+
+class LineParser(Lines):
+    def compact(self):
+        parse_line("--hours two")
+
+
+class Tidy(TypedStateMachine, transactional=True):
+    compactions: int = 0
+
+    def compact(self):
+        self.compactions += 1
+
+
+class Wrapper(StateMachine):
+    """Hides its typed class, for which an incremental snapshot would take a new base instead of storing commands."""
+
+    def __init__(self):
+        self.parser = Parser()
+        self.calls = 0
+
+    def apply(self, command):
+        self.calls += 1
+        return self.parser.apply(command)
+
+    def snapshot(self):
+        return b""
+
+    def restore(self, data):
+        pass
+
+
+def parser_at(cluster_version):
+    parser = Parser()
+    ClockDriver(parser).set_cluster_version(cluster_version, {class_key(Parser): True})
+    return parser
+
+
 def error_of(call, *arguments):
-    with pytest.raises(Exception) as caught:
+    with pytest.raises((Exception, SystemExit)) as caught:
         call(*arguments)
     return caught.value
 
@@ -186,7 +279,7 @@ def test_bad_input_is_a_result(name):
     assert parser.tries == []
 
 
-@pytest.mark.parametrize("name", FAULTS)
+@pytest.mark.parametrize("name", [*FAULTS, *MISSING_ON_A_HOST])
 def test_fault_of_the_host_or_the_network_stays_local(name):
     """Another member may run the command without it."""
     assert is_local_error(parse(Parser(), name))
@@ -214,27 +307,68 @@ def test_bad_input_in_compact_is_a_result():
     assert not is_local_error(error_of(Parser().compact))
 
 
-def test_bad_input_stays_local_without_transactions():
+@pytest.mark.parametrize("name", ["gzip", "bad value"])
+def test_bad_input_stays_local_without_transactions(name):
     """Such a command cannot be undone."""
-    assert is_local_error(parse(Plain(), "gzip"))
+    assert is_local_error(parse(Plain(), name))
 
 
 @pytest.mark.parametrize("name", ["gzip", "refused after gzip", "refused after a zone"])
 def test_bad_input_stays_local_under_an_earlier_cluster_version(name):
     """An older member halts at the same entry."""
+    assert is_local_error(parse(parser_at(INPUT_ERRORS_VERSION - 1), name))
+
+
+@pytest.mark.parametrize("name", MISSING_ON_A_HOST)
+def test_missing_library_or_mount_stays_a_result_under_an_earlier_cluster_version(name):
+    """The entry has to replay as it ran."""
+    assert not is_local_error(parse(parser_at(HOST_FAULTS_VERSION - 1), name))
+
+
+@pytest.mark.parametrize("name", BAD_LINES)
+def test_exit_of_argparse_is_a_result(name):
+    """The command is undone."""
     parser = Parser()
-    ClockDriver(parser).set_cluster_version(INPUT_ERRORS_VERSION - 1, {class_key(Parser): True})
-    assert is_local_error(parse(parser, name))
+    assert not is_local_error(parse(parser, name))
+    assert parser.tries == []
 
 
-def test_incremental_snapshot_replays_bad_input():
+@pytest.mark.parametrize("name", OTHER_EXITS)
+def test_other_exit_stays_local(name):
+    """Programs call `sys.exit` when their host lacks something."""
+    error = parse(Parser(), name)
+    assert isinstance(error, SystemExit)
+    assert is_local_error(error)
+
+
+@pytest.mark.parametrize("name", BAD_LINES)
+def test_exit_of_argparse_stays_local_under_an_earlier_cluster_version(name):
+    """An older member halts at the same entry."""
+    assert is_local_error(parse(parser_at(ARGPARSE_VERSION - 1), name))
+
+
+def test_exit_of_argparse_in_one_part_lets_the_others_compact():
+    """It is the same as any other exception that is a result."""
+    composite = CompositeStateMachine({"first": LineParser, "second": Tidy})
+    assert isinstance(error_of(composite.compact), SystemExit)
+    assert composite["second"].compactions == 1
+
+
+def test_exit_of_argparse_is_an_outcome_for_the_check_of_determinism():
+    """It does not end the process that runs the check."""
+    check_determinism(Lines, [Lines.parse.encode("bad value")], other_processes=False)
+
+
+@pytest.mark.parametrize("name", ["gzip", "bad value"])
+def test_incremental_snapshot_replays_bad_input(name):
     """It was a result the first time, so it does not fail the restore."""
-    first = IncrementalStateMachine(Parser)
+    first = IncrementalStateMachine(Wrapper)
     first.snapshot()
-    parse(first, "gzip")
-    second = IncrementalStateMachine(Parser)
+    parse(first, name)
+    second = IncrementalStateMachine(Wrapper)
     second.restore(memoryview(b"".join(SnapshotChunks(first.snapshot()))))
-    assert second.inner.tries == []
+    assert second.inner.calls == 1
+    assert second.inner.parser.tries == []
 
 
 def test_constraint_keeps_a_huge_count_from_running():

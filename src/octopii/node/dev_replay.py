@@ -59,7 +59,7 @@ class DevReplay:
             self._write()  # only now, because a replay that halts may have run code with a mistake
         try:
             result = self._state_machine.apply(command)
-        except Exception as error:
+        except (Exception, SystemExit) as error:
             if before is not None and (isinstance(error, CommandError) or not is_local_error(error)):
                 cause = f"{what} had succeeded, but fails with the current code: {_describe(error)}"
                 way_out = f"to give up what it did, delete the line {_line(place, before).strip()!r} from {self._path}"
@@ -88,7 +88,7 @@ def _line(place: tuple[int, int], digest: int) -> str:
     return f"{place[0]} {place[1]} {digest}\n"
 
 
-def _describe(error: Exception) -> str:
+def _describe(error: BaseException) -> str:
     text = f"{type(error).__name__}: {error}"
     if isinstance(error, CommandError):
         return text

@@ -199,7 +199,7 @@ class _Trial:
     def _call(self, name: str, examples: list[list[msgspec.Raw]]) -> None:
         """Make one call. Its arguments have the declared types, so a `TypeError` is a mistake of the class."""
 
-        def on_error(error: Exception) -> None:
+        def on_error(error: BaseException) -> None:
             if isinstance(error, TypeError):
                 self._once(name, "problem", f"{self._step}: {error}")
 

@@ -1,33 +1,40 @@
 """Which exceptions of a state machine are errors of one host, and so cannot be the result of a command.
 
-`MemoryError`, `OSError` (which includes `TimeoutError`) and SQLite's errors of disks and locks are local. But an
-`OSError` can also be a *refusal* of a command's input:
+`MemoryError`, `SystemExit`, `OSError` (which includes `TimeoutError`) and SQLite's errors of disks and locks are local.
+But some of them can also be a *refusal* of a command's input:
 
-- The user's code raises it without an errno, as in `raise PermissionError("not yours")`.
-- A library or a function in C raises it for a bad value, as `gzip.decompress` does; see `_is_about_input`.
+- The user's code raises an `OSError` without an errno, as in `raise PermissionError("not yours")`.
+- A library or a function in C raises an `OSError` for a bad value, as `gzip.decompress` does; see `_is_about_input`.
+- A parser of `argparse` exits, because it cannot parse a line.
 
 A refusal is a result if it comes from a class whose `transactional=True` is in effect, and no local error and no
 library's timeout is among its causes and contexts. Older entries and other classes replay as they ran.
 
-A fault of one host can look like a refusal, as a missing shared library does. The receipts then show the difference.
+No rule can know all faults of a host. Pillow, for example, raises a plain `OSError` both for a missing font and for a
+picture that it cannot save. Such an error is a result, because one caller could otherwise halt all nodes. If the error
+did concern one host, only the receipts show the difference.
 """
 
 import errno
 import sys
 import traceback
 from collections.abc import Iterator
+from types import FrameType
 from typing import Final
 
-from octopii.interpreter import error_origin, first_argument
+from octopii.interpreter import error_origin, first_argument, module_name
 from octopii.state_machine import StateMachine, cluster_version_of
 from octopii.typed.transactional import is_active
-from octopii.version import INPUT_ERRORS_VERSION
+from octopii.version import ARGPARSE_VERSION, HOST_FAULTS_VERSION, INPUT_ERRORS_VERSION
 
 SQLITE_RESULT_CODES: Final = frozenset({1, 18, 19, 20, 23, 25})
 """ERROR, TOOBIG, CONSTRAINT, MISMATCH, AUTH and RANGE: the errors of SQLite that are the same on every host."""
 
 _INPUT_ERRNOS: Final = frozenset({errno.EOVERFLOW, errno.EISDIR, errno.ENOTDIR, errno.ENAMETOOLONG})
-"""These describe an argument, such as a timestamp or the name of a time zone, and not the host."""
+"""These can describe an argument, such as a timestamp or the name of a time zone, and not the host."""
+
+_LIBRARY_LOADERS: Final = frozenset({"ctypes", "cffi"})
+"""Packages that report a missing shared library with an `OSError` that has no errno."""
 
 _ERRNO_CLASSES: Final = tuple(cls for cls in OSError.__subclasses__() if cls.__module__ == "builtins")
 """Classes such as `FileNotFoundError` and `ConnectionError`, which stand for an errno even if they have none."""
@@ -43,29 +50,58 @@ _TIMEOUT_MODULES: Final = frozenset({"queue", "_queue"})
 
 def is_local_error(error: BaseException) -> bool:
     """Whether an exception is an error of this host. Ask before the next entry is applied."""
-    if isinstance(error, OSError):
+    if isinstance(error, OSError | SystemExit):
         owner = _raising_state_machine(error)
         return owner is None or not is_active(owner) or not is_refusal(error)
     return _is_host_fault(error) or _is_host_fault_of_sqlite(error.__cause__)  # SQLAlchemy, for one, wraps these
 
 
 def is_refusal(error: BaseException) -> bool:
-    """Whether this is an `OSError` that would be a result in a transactional class."""
+    """Whether this is an `OSError` or a `SystemExit` that would be a result in a transactional class."""
     owner = _raising_state_machine(error)
-    if owner is None or not isinstance(error, OSError):
+    if owner is None or not isinstance(error, OSError | SystemExit):
         return False
-    accepts_input = cluster_version_of(owner.clock) >= INPUT_ERRORS_VERSION
+    version = cluster_version_of(owner.clock)
     # An unknown name is a result, whatever is behind it: `ZoneInfo("Mars")` raises `KeyError` for a missing file.
-    for each in _chain(error, ends=(LookupError,) if accepts_input else ()):
-        if not isinstance(each, OSError):
-            is_local = _is_host_fault(each) or (_is_timeout(each) and not _was_raised_by_user(each, type(owner)))
-        elif _was_raised_by_user(each, type(owner)):
-            is_local = isinstance(each.errno, int)  # with two arguments, `errno` is the first one, whatever that is
-        else:
-            is_local = not (accepts_input and _is_about_input(each))
-        if is_local:
-            return False
-    return True
+    ends = (LookupError,) if version >= INPUT_ERRORS_VERSION else ()
+    return not any(_is_local_by_itself(each, type(owner), version) for each in _chain(error, ends))
+
+
+def _is_local_by_itself(error: BaseException, cls: type, cluster_version: int) -> bool:
+    """Whether one exception of a chain points to the host, whatever its causes are. `cls` has run the command."""
+    if isinstance(error, SystemExit):
+        return cluster_version < ARGPARSE_VERSION or not _is_exit_of_a_parser(error)
+    if not isinstance(error, OSError):
+        return _is_host_fault(error) or (_is_timeout(error) and not _was_raised_by_user(error, cls))
+    if _was_raised_by_user(error, cls):
+        return isinstance(error.errno, int)  # with two arguments, `errno` is the first one, whatever that is
+    if cluster_version >= HOST_FAULTS_VERSION and _is_about_library_or_mount(error):
+        return True
+    return cluster_version < INPUT_ERRORS_VERSION or not _is_about_input(error)
+
+
+def _is_exit_of_a_parser(error: SystemExit) -> bool:
+    """Whether a method of an `ArgumentParser` has exited. That includes the `error` of a user's subclass.
+
+    A function that the parser only calls, such as the `type` of an argument, may exit because its host lacks something.
+    """
+    argparse = sys.modules.get("argparse")
+    frames = _frames(error)
+    if argparse is None or not frames:
+        return False
+    return isinstance(first_argument(frames[-1]), argparse.ArgumentParser)
+
+
+def _is_about_library_or_mount(error: OSError) -> bool:
+    """Whether this host lacks a shared library, or has a directory in place of a file or the reverse.
+
+    Docker creates such a directory for a mount whose source is missing. But `ZoneInfo("Europe")` and
+    `ZoneInfo("UTC/x")` fail with the same errnos, on every host.
+    """
+    packages = {module_name(frame).partition(".")[0] for frame in _frames(error)}
+    if error.errno in (errno.EISDIR, errno.ENOTDIR):
+        return "zoneinfo" not in packages
+    return not packages.isdisjoint(_LIBRARY_LOADERS)
 
 
 def _is_about_input(error: OSError) -> bool:
@@ -114,9 +150,14 @@ def _chain(error: BaseException, ends: tuple[type[Exception], ...]) -> Iterator[
             pending += each.exceptions if isinstance(each, BaseExceptionGroup) else ()
 
 
+def _frames(error: BaseException) -> list[FrameType]:
+    """Return the frames that an exception has left, the innermost last."""
+    return [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+
+
 def _raising_state_machine(error: BaseException) -> StateMachine | None:
     """Return the innermost state machine whose method the exception has left: the part, not the composite."""
-    for frame, _ in reversed(list(traceback.walk_tb(error.__traceback__))):
+    for frame in reversed(_frames(error)):
         if isinstance(first := first_argument(frame), StateMachine):
             return first
     return None

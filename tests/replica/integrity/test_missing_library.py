@@ -1,4 +1,4 @@
-"""A shared library that one host lacks looks like bad input there. Receipts keep that from changing a result."""
+"""A host that lacks a shared library halts. If that looks like bad input, receipts keep it from changing a result."""
 
 import ctypes
 from functools import cache
@@ -6,7 +6,7 @@ from functools import cache
 import pytest
 
 from octopii import TypedStateMachine, command, query
-from octopii.version import CLUSTER_VERSION
+from octopii.version import CLUSTER_VERSION, HOST_FAULTS_VERSION
 from octopii.wire.entries import ApplyFailedResult
 from tests.replica.deploy import rollouts
 from tests.replica.deploys import halted, outcome, result, running
@@ -42,13 +42,19 @@ def on_host(library):
 Gallery = on_host(INSTALLED)
 
 
-def upload_on(*libraries):
-    """Return a cluster that node 1 leads, and the result of its first upload."""
-    settings = {"rolling_deploys": True, "digest_interval": 60.0, "cluster_version": CLUSTER_VERSION}
+def hosts_with(*libraries, cluster_version=CLUSTER_VERSION, **settings):
+    """Return a cluster that node 1 leads."""
+    settings |= {"rolling_deploys": True, "digest_interval": 60.0, "cluster_version": cluster_version}
     cluster = running(*map(on_host, libraries), code="a", **settings)
     result(cluster, Gallery.visit.encode())
     cluster.world.run(1.0)
     assert cluster.leader.id == 1
+    return cluster
+
+
+def upload_on(*libraries):
+    """Return a cluster in which a missing library counts as bad input, and the result of its first upload."""
+    cluster = hosts_with(*libraries, cluster_version=HOST_FAULTS_VERSION - 1)
     uploaded = result(cluster, Gallery.upload.encode("first"))
     cluster.world.run(1.0)
     return cluster, uploaded
@@ -57,6 +63,28 @@ def upload_on(*libraries):
 def images_after_another_upload(cluster):
     result(cluster, Gallery.upload.encode("second"))
     return [Gallery.listed.decode(outcome(cluster, Gallery.listed.encode(), at=each).result[0]) for each in (1, 2, 3)]
+
+
+def test_leader_that_lacks_the_library_halts_alone():
+    """The caller gets the result of the others. Once the library is installed, that node computes it too."""
+    cluster = hosts_with(MISSING, INSTALLED, INSTALLED)
+    assert Gallery.upload.decode(result(cluster, Gallery.upload.encode("first"))) is None
+    assert list(halted(cluster)) == [1]
+    rollouts.start(cluster, 1, "a", Gallery)
+    cluster.world.run(3.0)
+    assert images_after_another_upload(cluster) == [["first", "second"]] * 3
+
+
+def test_replay_without_the_library_halts_even_without_a_receipt():
+    """The node would otherwise serve a state that lacks the acknowledged upload."""
+    cluster = hosts_with(INSTALLED, result_checks="majority")
+    result(cluster, Gallery.upload.encode("first"))
+    node = cluster.nodes[1]
+    node.crash()
+    node.state_machine_factory = on_host(MISSING)
+    node.start()
+    cluster.world.run(3.0)
+    assert halted(cluster)[1].startswith(f"OSError: {MISSING}")
 
 
 def test_library_that_all_hosts_lack_halts_nobody():

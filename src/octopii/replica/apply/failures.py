@@ -12,7 +12,7 @@ def local_failure(index: int, error: BaseException, skip_entries: frozenset[int]
     reason = f"{type(error).__name__}: {exception_text(error)}"
     if is_refusal(error):
         reason += (
-            " (such an OSError is a result only where transactional=True is in effect; in other classes, check the "
+            " (such an error is a result only where transactional=True is in effect; in other classes, check the "
             "input or catch the error, and raise CommandError)"
         )
     return LocalFailure(index, reason, skip_entries=skip_entries, exception=type(error).__name__)
