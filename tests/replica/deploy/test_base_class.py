@@ -67,6 +67,20 @@ def test_refusals_begin_and_end_with_the_last_member(wrapper):
     assert (halted(cluster), warnings(cluster, "")) == ({}, [])
 
 
+@pytest.mark.slow_variants
+@pytest.mark.parametrize("members", [1, 3])
+def test_refusals_end_after_a_start_from_a_snapshot_before_the_change(members):
+    """Such a node has nothing to activate at first, and learns of the refusals only from its log."""
+    cluster = started(Lenient, members=members, rolling_deploys=False)
+    assert accepts(cluster)
+    take_snapshots(cluster)
+    for program in (Strict, Lenient):
+        for node_id, node in cluster.nodes.items():
+            node.kill()
+            change(cluster, node_id, program)
+        assert accepts(cluster) is (program is Lenient)
+
+
 @pytest.mark.slow
 def test_status_names_the_member_that_holds_up_the_refusals():
     """It does not claim that commands are no transactions."""

@@ -253,7 +253,8 @@ class ClusterUpgrades(UpgradeCoordinator):
 
     def on_applied(self, result: ApplyResult) -> None:
         """Entries have been applied."""
-        self._is_new = self._is_new and not result.commands
+        # While everything is active, the replica reports no batches, so commands may have been applied in between.
+        self._is_new = self._is_new and not result.commands and not self.is_complete
         self._applied = result.term, result.index
         self._advance(result.index, result.cluster_version, result.pending_classes)
 
