@@ -15,9 +15,11 @@ from zoneinfo import ZoneInfo
 import pytest
 from pydantic import BaseModel
 
-from octopii import CommandError, Replicated, TypedStateMachine, command, migrates
+from octopii import CommandError, Replicated, TypedStateMachine, command, migrates, query
+from octopii.state_machine import ClockDriver
 from octopii.testing import migrate_state
 from octopii.typed.classes import describe_classes
+from octopii.version import FIRST_INSTANCE_VERSION
 from tests.typed.edits import edited, load
 
 BERLIN = ZoneInfo("Europe/Berlin")
@@ -404,6 +406,54 @@ def test_init_is_repeated_only_for_the_first_instance():
     for _ in range(3):
         Shop()
     assert len(calls) == 4
+
+
+def test_init_runs_last_for_the_instance_that_is_returned():
+    """What it registers, such as the function of a gauge, then belongs to the instance that serves."""
+    registry = {}
+
+    class Shop(Replicated):
+        def __init__(self):
+            registry["shop"] = self
+
+    assert Shop() is registry["shop"]
+
+
+def settings_with_new_class(cluster_version):
+    """Return an instance whose methods create the first instance of another class."""
+
+    class Flags(Replicated):
+        limit: int = 5
+
+    class Settings(Replicated):
+        limit: int = 0
+
+        @command
+        def reset(self) -> None:
+            self.limit = Flags().limit
+
+        @query
+        def default_limit(self) -> int:
+            return Flags().limit
+
+    settings = Settings()
+    ClockDriver(settings).set_cluster_version(cluster_version, None)
+    return settings
+
+
+def test_command_can_create_the_first_instance_of_a_class():
+    """Octopii's own mark on that class is no change of a class attribute."""
+    settings = settings_with_new_class(FIRST_INSTANCE_VERSION)
+    settings.apply(type(settings).reset.encode())
+    assert settings.limit == 5
+
+
+def test_command_of_an_earlier_cluster_version_cannot_create_the_first_instance():
+    """It replays as it ran, also on a member where a query has created an instance."""
+    settings = settings_with_new_class(FIRST_INSTANCE_VERSION - 1)
+    assert settings.default_limit() == 5
+    with pytest.raises(TypeError, match="has_constant_init is changed but has no annotation"):
+        settings.apply(type(settings).reset.encode())
 
 
 def test_constructor_calls_no_hook():
