@@ -1,0 +1,190 @@
+"""`Replicated` judges a default by the objects that its source calls, and runs none of it again."""
+
+import ast
+import importlib.util
+import random
+import sys
+
+import pytest
+
+PRELUDE = """
+import os, random, secrets, time, uuid
+from dataclasses import dataclass, field
+from datetime import UTC, date, datetime, timedelta
+from secrets import token_hex, token_hex as fresh, token_hex as generate_key
+from time import time as now
+from octopii import Replicated
+
+CALLS = []
+DEBUG = True
+LEVEL = random.Random(7)
+SYSTEM = random.SystemRandom()
+
+def generate_sku():
+    CALLS.append(None)
+    return f"sku-{len(CALLS)}"
+
+def masked(text):
+    return "***"
+
+@dataclass
+class Key:
+    name: str = "main"
+    secret: str = field(default_factory=token_hex)
+
+@dataclass
+class MaskedKey(Key):
+    def __post_init__(self):
+        self.secret = "***"
+"""
+
+REFUSAL = r"App\.value begins with another value each time"
+WARNING = r"App\.value has the default .* may differ on each node: give it a constant"
+
+
+@pytest.fixture
+def load(tmp_path, monkeypatch):
+    """Return a function that imports source text from a file. That text may seed the module `random`."""
+    monkeypatch.setenv("APP_KEY", "from the environment")
+    monkeypatch.delenv("APP_UNSET", raising=False)
+
+    def load(source):
+        path = tmp_path / "defaults_app.py"
+        path.write_text(PRELUDE + source)
+        spec = importlib.util.spec_from_file_location(path.stem, path)
+        module = importlib.util.module_from_spec(spec)
+        monkeypatch.setitem(sys.modules, path.stem, module)
+        spec.loader.exec_module(module)
+        return module
+
+    state = random.getstate()
+    yield load
+    random.setstate(state)
+
+
+def app(declaration):
+    return f"class App(Replicated):\n    value: {declaration}\n"
+
+
+@pytest.mark.parametrize(
+    "declaration",
+    [
+        "str = token_hex(3)",
+        "str = generate_key()",
+        "str = 'key-' + secrets.token_urlsafe()",
+        "str = uuid.uuid4().hex[:8]",
+        "str = os.urandom(8).hex()",
+        "str = os.environ.get('APP_UNSET', token_hex())",
+        "str = os.getenv('APP_UNSET') or token_hex()",
+        "str = token_hex() if DEBUG else 'fixed'",
+        "float = now()",
+        "float = random.random()",
+        "datetime = datetime.now(UTC) + timedelta(days=1)",
+        "dict[str, list[str]] = {'keys': [token_hex()]}",
+        "Key = Key('other')",
+        "Key = Key(secret=token_hex())",
+    ],
+)
+def test_default_that_always_varies_is_refused(load, declaration):
+    """The generator may have another name in the module."""
+    with pytest.raises(TypeError, match=REFUSAL):
+        load(app(declaration)).App()
+
+
+@pytest.mark.parametrize(
+    "declaration",
+    [
+        "int = int(time.time())",
+        "int = datetime.now().year",
+        "date = date.today()",
+        "float = time.time() + 1e30",
+        "float = SYSTEM.random()",
+        "float = random.Random().random()",
+        "str = str(time.time())[:4]",
+        "str = f'{datetime.now():%Y}'",
+        "str = random.choice('ab')",
+        "str = 'key' + token_hex(0)",
+        "str = masked(token_hex())",
+        "str = (lambda: token_hex())()",
+        "str = f'{os.environ.pop(\"APP_KEY\")}{token_hex()}'",
+        "str = 'fixed' if len(CALLS) == 0 else token_hex()",
+        "dict[str, str] = {'key': token_hex(), 'key': 'fixed'}",
+        "MaskedKey = MaskedKey()",
+    ],
+)
+def test_default_that_may_vary_gets_one_warning(load, declaration):
+    """Such a program may be correct, so it has to start."""
+    module = load(app(declaration))
+    with pytest.warns(RuntimeWarning, match=WARNING) as caught:
+        module.App()
+    module.App()
+    assert [warning.filename for warning in caught] == [__file__]
+
+
+def test_alias_that_release_1_7_accepted_gets_a_warning(load):
+    """A program that started with that release still starts."""
+    with pytest.warns(RuntimeWarning, match=WARNING):
+        load(app("str = fresh()")).App()
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        app("list[str] = [LEVEL.choice('.#~') for _ in range(40)]"),
+        app("float = random.Random(7).random()"),
+        "random.seed(7)\n" + app("float = random.random()"),
+        app("str = str(uuid.uuid5(uuid.NAMESPACE_DNS, 'example.org'))"),
+        app("int = len(token_hex())"),
+        app("str = masked(lambda: token_hex())"),
+        app("str = token_hex() if not DEBUG else 'fixed'"),
+        app("str = os.getenv('APP_KEY') or token_hex()"),
+        app("Key = Key('main', 'fixed')"),
+        app("Key = Key(**{'secret': 'fixed'})"),
+        "def token_hex(): return 'fixed'\n" + app("str = token_hex()"),
+        "class App(Replicated):\n    def token_hex(): return 'fixed'\n    value: str = token_hex()\n",
+        app("str = token_hex()") + "    if DEBUG:\n        value = 'fixed'\n",
+        app("str = token_hex()").replace("App", "Base") + "class App(Base):\n    value = 'fixed'\n",
+    ],
+)
+def test_default_that_every_process_shares_passes_in_silence(load, source):
+    """The name of a function does not make it a generator."""
+    module = load(source)
+    assert module.App().value == module.App().value
+
+
+@pytest.mark.parametrize("seed", ["", "time.time()"])
+def test_seed_that_varies_excuses_nothing(load, seed):
+    """Each process still draws other numbers."""
+    with pytest.raises(TypeError, match=REFUSAL):
+        load(f"random.seed({seed})\n" + app("float = random.random()")).App()
+
+
+def test_seed_within_a_function_leaves_a_warning(load):
+    """The source does not show whether the function has run."""
+    module = load("def prepare(): random.seed(7)\nprepare()\n" + app("float = random.random()"))
+    with pytest.warns(RuntimeWarning, match=WARNING):
+        module.App()
+
+
+def test_default_runs_once(load):
+    """Its function may be slow, or count its calls."""
+    module = load(app("str = generate_sku()"))
+    assert module.App().value == "sku-1"
+    assert len(module.CALLS) == 1
+
+
+def test_class_is_parsed_once(load, monkeypatch):
+    """The number of its defaults and subclasses does not matter."""
+    fields = "".join(f"    limit_{number}: int = max({number}, 1)\n" for number in range(20))
+    module = load(f"class App(Replicated):\n{fields}class Branch(App):\n    pass\n")
+    sources = []
+    parse = ast.parse
+
+    def recording(source, *args, **kwargs):
+        sources.append(source)
+        return parse(source, *args, **kwargs)
+
+    monkeypatch.setattr(ast, "parse", recording)
+    module.App()
+    module.Branch()
+    assert sum(source.startswith("class App") for source in sources) == 1
