@@ -2,14 +2,17 @@
 
 from collections import deque
 from dataclasses import dataclass
+from datetime import datetime
 from decimal import Decimal
 from typing import Annotated, Literal
+from uuid import UUID
 
+import annotated_types
 import msgspec
 import pydantic
 import pytest
 from hypothesis import given, settings
-from pydantic import BeforeValidator, Field, PositiveInt
+from pydantic import AfterValidator, BeforeValidator, Field, PositiveInt
 
 from octopii import Replicated, TypedStateMachine, command
 from octopii.testing import command_sequences
@@ -117,6 +120,128 @@ def test_constraint_that_pydantic_cannot_check_only_warns(hint, fresh_log):
     """Valid calls have to go on."""
     taking(hint).encode("a")
     assert fresh_log.messages[0].endswith(f"take(): value {IGNORED}")
+
+
+def to_cents(euros):
+    """Convert as a web front does."""
+    return round(float(euros) * 100)
+
+
+def repeat_in_place(items):
+    """Change the value that a validator gets."""
+    items *= 2
+    return items
+
+
+Cents = Annotated[int, Field(gt=0, le=100_000), BeforeValidator(to_cents)]
+NOT_BLANK = pydantic.StringConstraints(strip_whitespace=True, min_length=1)
+
+
+@pytest.mark.parametrize(
+    ("hint", "value"),
+    [
+        (Cents, 5000),
+        (dict[str, list[Cents | None]], {"a": [5000, None]}),
+        (tuple[Cents, ...], (5000,)),
+        (Annotated[int, AfterValidator(to_cents), Field(le=100_000)], 5000),
+        (Annotated[int, pydantic.PlainValidator(to_cents), Field(le=100_000)], 5000),
+        (Annotated[int, Field(le=100_000), pydantic.WrapValidator(lambda value, inner: inner(value * 100))], 5000),
+        (Annotated[list[int], Field(max_length=2), BeforeValidator(repeat_in_place)], [1, 1]),
+        (Annotated[pydantic.Base64Bytes, Field(min_length=4)], b"abcd"),
+    ],
+)
+def test_value_that_only_a_second_conversion_takes_out_of_bounds_passes(hint, value, fresh_log):
+    """The caller has run the validator already."""
+    taking(hint).encode(value)
+    assert not fresh_log.messages
+
+
+@pytest.mark.parametrize(
+    ("hint", "value"),
+    [
+        (Cents, 100_001),
+        (Cents, 0),
+        (list[Cents], [5000, 100_001]),
+        (Annotated[int, Field(le=5), AfterValidator(abs), Field(le=10)], 7),
+        (Annotated[str, AfterValidator(int), Field(gt=0)], "-5"),
+        (Annotated[str, NOT_BLANK, AfterValidator(str)], " "),
+        (Annotated[str, pydantic.PlainSerializer(str), NOT_BLANK], " "),
+    ],
+)
+def test_value_that_breaks_a_bound_with_and_without_its_validator_is_refused(hint, value):
+    """A validator does not turn the check off."""
+    with pytest.raises(TypeError, match="should"):
+        taking(hint).encode(value)
+
+
+def refuse(value):
+    """Fail as a validator does."""
+    raise ValueError("no")
+
+
+@pytest.mark.parametrize(
+    ("hint", "value"),
+    [
+        (Annotated[int, Field(le=5), BeforeValidator(lambda value: min(value, 5))], 10**12),
+        (Annotated[int, Field(le=5), BeforeValidator(refuse)], 1),
+        (Annotated[int, msgspec.Meta(description="seats"), Field(le=5)], 6),
+        (Annotated[int, msgspec.Meta(ge=0), Field(le=5)], 6),
+        (Annotated[str, pydantic.StringConstraints(strip_whitespace=True, max_length=2)], "a    "),
+        (Annotated[datetime, annotated_types.Timezone(...)], datetime(2030, 1, 1)),
+        (list[pydantic.UUID4], [UUID(int=1)]),
+        (annotated_types.IsDigit[str], "x"),
+        (annotated_types.IsNotNan[float], float("nan")),
+        (Annotated[tuple[int, int], Field(pattern="a")], (1, 2)),
+    ],
+)
+def test_constraint_that_refuses_nothing_causes_a_warning(hint, value, fresh_log):
+    """Earlier releases have accepted these values."""
+    taking(hint).encode(value)
+    (message,) = fresh_log.messages
+    assert message.endswith(f"take(): value {IGNORED}")
+
+
+def test_bound_that_another_error_hides_causes_a_warning(fresh_log):
+    """Pydantic reports only the first error of a value."""
+
+    class Ascii:
+        __is_annotated_types_grouped_metadata__ = True
+
+        def __iter__(self):
+            yield annotated_types.Predicate(str.isascii)
+
+    taking(Annotated[str, Ascii(), Field(max_length=2)]).encode("ééé")
+    assert fresh_log.messages[0].endswith(IGNORED)
+
+
+@pytest.mark.parametrize(
+    ("hint", "value"),
+    [
+        (Annotated[PositiveInt, msgspec.Meta(ge=1)], 1),
+        (Annotated[pydantic.conlist(int, max_length=2), msgspec.Meta(max_length=2)], []),
+        (Annotated[annotated_types.IsDigit[str], msgspec.Meta(pattern="^[0-9]+$")], "1"),
+        (Annotated[int, Field(description="seats"), annotated_types.Unit("m")], 1),
+    ],
+)
+def test_metadata_that_leaves_nothing_unchecked_causes_no_warning(hint, value, fresh_log):
+    """A `Meta` takes the place of a constraint of the same kind."""
+    taking(hint).encode(value)
+    assert not fresh_log.messages
+
+
+def test_field_with_a_constraint_that_is_no_bound_causes_a_warning(fresh_log):
+    """That holds in the state and in a record."""
+
+    @dataclass
+    class Line:
+        id: pydantic.UUID4
+
+    class Order(Replicated):
+        ids: list[pydantic.UUID4]
+        lines: list[Line]
+
+    Order()
+    assert sorted(fresh_log.messages) == [f"Line.id {IGNORED}", f"Order.ids {IGNORED}"]
 
 
 def test_models_in_a_constrained_list_are_not_validated_again(fresh_log):

@@ -19,6 +19,13 @@ _BOUNDS = ("gt", "ge", "lt", "le")
 _LENGTHS = ("min_length", "max_length")
 _CONSTRAINTS = (*_BOUNDS, *_LENGTHS, "multiple_of", "pattern", "max_digits", "decimal_places", "allow_inf_nan")
 
+_OTHER_OPTIONS = ("ascii_only", "strip_whitespace", "to_lower", "to_upper")
+_OTHER_CLASSES = (
+    "Predicate", "Not", "Timezone", "UuidVersion", "AwareDatetime", "NaiveDatetime", "PastDatetime", "FutureDatetime",
+    "PastDate", "FutureDate",
+)  # fmt: skip
+"""The constraints that are no bounds. `IsDigit`, `LowerCase`, `IsFinite` and the like are each a `Predicate`."""
+
 _CONTAINERS: dict[Any, tuple[Any, ...]] = {
     list: (Any,), set: (Any,), frozenset: (Any,), deque: (Any,), tuple: (Any, ...), Counter: (Any,),
     dict: (Any, Any), defaultdict: (Any, Any), OrderedDict: (Any, Any),
@@ -102,6 +109,19 @@ def find_constraints(metadata: Iterable[Any]) -> dict[str, Any]:
         if _package(type(one)) in ("pydantic", "annotated_types"):
             found |= find_constraints(getattr(one, "metadata", ()))
             found |= {name: getattr(one, name) for name in _CONSTRAINTS if getattr(one, name, None) is not None}
+    return found
+
+
+def find_other_constraints(metadata: Iterable[Any]) -> list[str]:
+    """Return the names of the constraints in the metadata that `find_constraints` leaves out."""
+    found: list[str] = []
+    for one in metadata:
+        cls = one if isinstance(one, type) else type(one)
+        if _package(cls) in ("pydantic", "annotated_types"):
+            found += find_other_constraints(getattr(one, "metadata", ()))
+            found += [name for name in _OTHER_OPTIONS if getattr(one, name, None)]
+            if cls.__name__ in _OTHER_CLASSES:
+                found.append(cls.__name__)
     return found
 
 

@@ -11,7 +11,7 @@ import msgspec
 
 from octopii.compat.init_state import init_annotations
 from octopii.typed.calls.arguments import own_annotations, resolve_annotations
-from octopii.typed.encoding.constraints import has_constraints, warn_of_ignored, warn_of_records
+from octopii.typed.encoding.constraints import has_unenforced_constraints, warn_of_ignored, warn_of_records
 from octopii.typed.encoding.none_defaults import or_none
 from octopii.typed.fields.values import DeclaredType
 from octopii.typed.problems import declaration
@@ -64,7 +64,7 @@ def state_fields(cls: type, bases: list[type], *, settings: frozenset[str]) -> d
     for field in fields.values():
         field.declared_type.owner = cls
         warn_of_records(field.declared_type.codec)
-        if has_constraints(field.declared_type.hint):
+        if has_unenforced_constraints(field.declared_type.hint):
             warn_of_ignored(field.declared_type.where)
     return fields
 
