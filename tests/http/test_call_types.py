@@ -8,12 +8,13 @@ from decimal import Decimal
 from typing import Annotated, Literal
 from uuid import UUID, uuid4
 
+import msgspec
 import pydantic
 import pytest
 from hypothesis import given, settings
 from pydantic import AfterValidator, BaseModel, Field, HttpUrl, SecretStr
 
-from octopii import ConfigError, TypedStateMachine, command, query
+from octopii import ConfigError, Replicated, TypedStateMachine, command, query
 from octopii.cli.typed_calls import parse_arguments, printable_result
 from octopii.http import HttpServer
 from octopii.http.calls import JsonMethod
@@ -97,6 +98,28 @@ class Till(TypedStateMachine):
     @command
     def pay(self, payment: Payment) -> Decimal:
         return payment.amount
+
+
+class Wallet(Replicated):
+    @command
+    def pay(self, payment: Payment) -> str:
+        return f"{payment.amount:.2f}"
+
+
+def test_decimal_with_an_absurd_exponent_is_refused_over_http(octopii_cluster):
+    """That holds for a number and for a string, and the node continues."""
+    with HttpServer(octopii_cluster(Wallet, nodes=1).nodes[1]) as server:
+        for amount in (msgspec.Raw(b"1e99999999999999999"), "1e99999999999999999"):
+            refused = problem(post(server.url, "/v1/call/pay", {"payment": {"amount": amount}}, Idempotency_Key="a"))
+            assert refused["status"] == 422
+            assert "the exponent of a Decimal" in refused["detail"]
+        assert post(server.url, "/v1/call/pay", {"payment": {"amount": 1}}).json == "1.00"
+
+
+def test_decimal_with_an_absurd_exponent_is_refused_on_the_command_line():
+    """No call is sent."""
+    with pytest.raises(ConfigError, match="payment: the exponent of a Decimal"):
+        parse_arguments(Wallet.pay, ['payment={"amount": 1e99999999999999999}'])
 
 
 def test_a_body_arrives_whole_or_is_refused(octopii_cluster):

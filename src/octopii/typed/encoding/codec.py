@@ -49,6 +49,8 @@ class Codec:
                     "use a dataclass, or built-in types"
                 )
         self.stored: Final = stored
+        self.info: Final = info
+        """msgspec's description of the stored type. Its records have their declared classes, and models have fields."""
         self.value_enums: Final = tuple(each for each in translator.metadata if isinstance(each, EnumType))
         """The enums of which models in the type keep only the values, because they have `use_enum_values`."""
         self.types: Final[list[Any]] = _declared_nodes(info, translator.stand_ins)
