@@ -115,6 +115,32 @@ def test_import_causes_no_overload():
     assert not failures(calls)
 
 
+def test_import_does_not_prolong_the_overload_of_a_burst():
+    """The steady callers need more than half of the time, so they could not recover while the import had the rest."""
+    loaded = LoadedCluster()
+    callers = [loaded.client() for _ in range(3)]
+    write = partial(loaded.write, cost=COST, timeout=2)
+    rows = begin_import(loaded, 30)
+    loaded.offer(write, callers, 0.85 / COST, 10)
+    burst = loaded.offer(write, callers, 30 / COST, 0.1, after=5)
+    later = loaded.offer(write, callers, 0.85 / COST, 20, after=10)
+    loaded.world.run(32)
+    assert failures(burst)
+    assert not failures(later)
+    assert not failures(rows)
+
+
+def test_import_with_few_calls_in_flight_keeps_steady_callers_quick():
+    """The manual names this remedy. With 100 calls in flight, these callers wait for half of their timeout."""
+    loaded = LoadedCluster()
+    importer = loaded.client()
+    Program(2, (600,)).start(loaded, importer)
+    calls = loaded.offer(partial(loaded.write, cost=COST), [loaded.client()], 0.7 / COST, 30)
+    loaded.world.run(30)
+    assert longest_wait(loaded, calls) < TIMEOUT / 10
+    assert loaded.goodput(importer.calls[1:], 30) > 0.25
+
+
 def test_import_gets_half_of_the_time_in_an_overload():
     """No time is wasted on calls that fail."""
     loaded = LoadedCluster()
