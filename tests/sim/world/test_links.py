@@ -44,6 +44,12 @@ def test_entries_that_are_sent_again_are_not_needed() -> None:
     assert (meter.sent_bytes, meter.needed_bytes) == (25, 15)
 
 
+@pytest.mark.slow
+def test_leader_stays_in_a_run_whose_writes_fill_the_links() -> None:
+    """No fault is a reason for an election in this run, but the writes lengthen the leader's round trips."""
+    Simulation(seed=116, profile="low bandwidth").run()
+
+
 @pytest.mark.heavy
 @pytest.mark.parametrize("profile", ["high latency", "low bandwidth", "slow disk"])
 def test_many_seeds_of_slow_links_and_disks(profile: str) -> None:
