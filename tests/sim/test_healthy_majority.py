@@ -57,6 +57,12 @@ def test_client_that_is_refused_at_the_start_does_not_stay_at_a_follower():
     assert Simulation(seed=302789264, profile="sick minority").run().faults["lasting slow links"] == 1
 
 
+@pytest.mark.heavy
+def test_slow_links_show_although_the_node_resets_its_longest_round_trip():
+    """In this run, the node always does so before the check looks again."""
+    assert Simulation(seed=42, profile="sick minority").run().faults["lasting slow links"] == 1
+
+
 BROKEN_RULES = {
     "lasting slow disk": "calls in time",
     "starvation": "calls in time",

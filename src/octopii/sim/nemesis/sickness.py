@@ -70,7 +70,12 @@ def _slow_links(cluster: Cluster, node: SimulatedNode, amount: float) -> Symptom
     for peer in cluster.nodes:
         node.world.network.slow_down(node.id, peer, seconds)
         node.world.network.slow_down(peer, node.id, seconds)
-    return lambda: node.replica.cluster.measurements.longest_round_trip > seconds
+
+    def shows() -> bool:
+        measured = map(node.replica.cluster.measurements.find, cluster.nodes)
+        return any((each.round_trip_seconds or 0.0) > seconds for each in measured)
+
+    return shows
 
 
 SICKNESSES: Final = {
