@@ -192,6 +192,18 @@ def test_slow_disk_that_keeps_up_blocks_no_rollout():
 
 
 @pytest.mark.slow
+def test_standby_with_a_slow_disk_delays_the_switch_but_does_not_prevent_it():
+    """The switch needs that standby. If its waits made it sick, the deploy would wait until the disk is repaired."""
+    cluster = started(election_timeout=1.0)
+    assert restart(cluster, 3, "b")
+    cluster.nodes[2].slow_sync = 1.0
+    start(cluster, 2, "b")
+    keep_ordering(cluster, 15)
+    assert active(cluster) == "b"
+    assert [call.error for call in cluster.clients[0].calls if call.error] == []
+
+
+@pytest.mark.slow
 def test_sick_successor_does_not_hand_back_to_a_stopping_leader():
     """One election is enough."""
     cluster = beside_a_slow_disk()
