@@ -176,6 +176,7 @@ BAD_LINES = {
 OTHER_EXITS = {
     "own exit": partial(sys.exit, "install the fonts"),
     "exit of a library": partial(raise_in_library, SystemExit(1)),
+    "exit beside a parser": partial(lambda parser: sys.exit("install the fonts"), argparse.ArgumentParser()),
     "exit of a converter": partial(parse_line, "--hours 2", convert=lambda text: sys.exit("install the fonts")),
     "parser reports a missing file": partial(
         after, partial(open, "/nowhere/at/all"), partial(argparse.ArgumentParser().error, "no rates")

@@ -456,6 +456,15 @@ def test_command_of_an_earlier_cluster_version_cannot_create_the_first_instance(
         settings.apply(type(settings).reset.encode())
 
 
+def test_command_of_a_later_cluster_version_changes_no_earlier_replay():
+    """An export replays the same entries twice in one process."""
+    settings = settings_with_new_class(FIRST_INSTANCE_VERSION)
+    settings.apply(type(settings).reset.encode())
+    settings.clock.octopii_environment.cluster_version = FIRST_INSTANCE_VERSION - 1
+    with pytest.raises(TypeError, match="has_constant_init"):
+        settings.apply(type(settings).reset.encode())
+
+
 def test_constructor_calls_no_hook():
     """The parts that `use_clock` needs may be attached later."""
 

@@ -81,7 +81,7 @@ def _is_local_by_itself(error: BaseException, cls: type, cluster_version: int) -
 
 
 def _is_exit_of_a_parser(error: SystemExit) -> bool:
-    """Whether a method of an `ArgumentParser` has exited. That includes the `error` of a user's subclass.
+    """Whether `exit` or `error` of an `ArgumentParser` has exited. A subclass may have overridden these methods.
 
     A function that the parser only calls, such as the `type` of an argument, may exit because its host lacks something.
     """
@@ -89,7 +89,8 @@ def _is_exit_of_a_parser(error: SystemExit) -> bool:
     frames = _frames(error)
     if argparse is None or not frames:
         return False
-    return isinstance(first_argument(frames[-1]), argparse.ArgumentParser)
+    origin = frames[-1]
+    return origin.f_code.co_name in ("exit", "error") and isinstance(first_argument(origin), argparse.ArgumentParser)
 
 
 def _is_about_library_or_mount(error: OSError) -> bool:

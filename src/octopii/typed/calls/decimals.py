@@ -47,9 +47,9 @@ class _Place:
 
 def exponent_check(codec: Codec) -> Callable[[Any], str] | None:
     """Return a function that says why a decoded value is refused, or returns "". None for a type without `Decimal`."""
-    nodes = [node for node in type_nodes(codec.info) if _has_decimal(node)]
-    if not nodes:
+    if not _has_decimal(codec.info):
         return None
+    nodes = [node for node in type_nodes(codec.info) if _has_decimal(node)]
     places = {id(node): _Place(isinstance(node, declared.DecimalType), _is_recursive(node)) for node in nodes}
     for node in nodes:
         places[id(node)].parts = [(read, places[id(part)]) for read, part in _parts(node) if id(part) in places]
