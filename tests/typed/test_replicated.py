@@ -419,6 +419,31 @@ def test_init_runs_last_for_the_instance_that_is_returned():
     assert Shop() is registry["shop"]
 
 
+def test_init_that_registers_only_once_registers_the_instance_that_is_returned():
+    """A program needs that form for a gauge, whose name can be registered only once."""
+    registry = {}
+
+    class Shop(Replicated):
+        orders: list[str]
+
+        def __init__(self):
+            registry.setdefault("orders", lambda: len(self.orders))
+
+    Shop().orders.append("first")
+    assert registry["orders"]() == 1
+
+
+def test_init_that_registers_each_instance_registers_the_returned_one_last():
+    """Both instances are then in use."""
+    instances = []
+
+    class Shop(Replicated):
+        def __init__(self):
+            instances.append(self)
+
+    assert Shop() is instances[-1]
+
+
 def settings_with_new_class(cluster_version):
     """Return an instance whose methods create the first instance of another class."""
 
