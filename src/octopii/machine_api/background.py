@@ -77,7 +77,7 @@ def background_queries(begin: Callable[[S, bytes], bytes | BackgroundQuery]) -> 
     @functools.wraps(begin)
     def query(self: S, command: bytes) -> bytes:
         result = begin(self, command)
-        return _finish_here(result, self.clock) if isinstance(result, BackgroundQuery) else result
+        return finish_query(result, self.clock) if isinstance(result, BackgroundQuery) else result
 
     _BEGINNINGS[query] = begin
     return query
@@ -101,7 +101,9 @@ def watch_query(clock: Clock, on_slow: Callable[[str], None] | None) -> None:
     environment_of(clock).on_slow_query = on_slow
 
 
-def _finish_here(query: BackgroundQuery, clock: Clock) -> bytes:
+def finish_query(query: BackgroundQuery, clock: Clock) -> bytes:
+    """Run the rest of a query on the apply thread, until the deadline of the query that is running there."""
+
     def on_slow(overdue: str) -> None:
         if overdue:
             query.interrupt(overdue)

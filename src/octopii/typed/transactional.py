@@ -15,6 +15,13 @@ _KEYWORD = "octopii.transactional"
 REPLICATED = "+Replicated"
 """Is the class attribute of that base class. After the name of a class, it stands for the refusals of that class."""
 
+ALWAYS_TRANSACTIONAL = "octopii.always_transactional"
+"""Is the class attribute of a base class whose commands are transactions even before the log says so.
+
+A class with tables has it, because its rows are always rolled back. The log only keeps a program from disagreeing with
+its predecessor, and that predecessor runs no command with tables.
+"""
+
 RUNS_RESTORE = ContextVar("runs_restore", default=False)
 """Whether the user's own `restore` is running. It writes as a command does, but has to load whatever was stored."""
 
@@ -62,6 +69,8 @@ def is_active(state_machine: StateMachine) -> bool:
     cls = type(state_machine)
     if not getattr(cls, _KEYWORD, False):
         return False
+    if hasattr(cls, ALWAYS_TRANSACTIONAL):
+        return True
     in_effect = state_machine.clock.octopii_environment.transactional
     try:
         return in_effect is None or in_effect[cls.__module__, cls.__qualname__]  # `class_key`, without a call

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain
+from threading import get_ident
 from typing import Any
 
 import msgspec
@@ -39,6 +40,7 @@ class Version1State(ChangeTracker):
 
     is_version_1 = True
     places: Any = None  # no record is reused under this version
+    thread = 0  # that of the running query
 
     def __init__(self, state_machine: Any, fields: dict[str, StateField]) -> None:
         super().__init__()
@@ -89,11 +91,15 @@ class Version1State(ChangeTracker):
 
     def query(self, function: Callable[..., Any], *arguments: Any) -> Any:
         """Run a function that must not change the state."""
-        before, self.is_writable = self.is_writable, False
+        was_writable = self.is_writable
+        earlier_thread = self.thread
+        self.is_writable = False
+        self.thread = get_ident()
         try:
             return function(*arguments)
         finally:
-            self.is_writable = before
+            self.is_writable = was_writable
+            self.thread = earlier_thread
 
     def snapshot(self, cluster_version: int) -> Iterator[SnapshotBlock]:
         """Return the blocks of the present state. Mutable items are encoded at once: `heapq` gets them uncopied."""

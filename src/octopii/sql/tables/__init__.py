@@ -1,0 +1,19 @@
+"""`ReplicatedWithTables`: a typed class that keeps its history in SQL tables.
+
+    replicated     the class: a state machine with two halves, its fields and its tables
+    db             what `self.db` is, and its cursors
+    parameters     the values that a statement takes
+    database       the half with the tables, which also serves SQL clients
+    schema         the scripts that create and change the tables
+    transaction    the rows that one command changes
+
+A command changes its fields, rows and jobs together, or none of them. Its first statement begins a transaction. When
+the method has returned and its result is encoded, these steps follow:
+
+1. The fields are checked. That can fail, and changes nothing.
+2. The rows are committed. That can fail because of a deferred foreign key, and then changes nothing either.
+3. The fields are committed, and the jobs are made. From here on, only a fault of the host can fail.
+
+All members run the same statements, so everything here decides what a log entry does: the seed of `random()`, the
+savepoints, the conversion of parameters, and even the texts of errors, which a command may store.
+"""

@@ -1,0 +1,192 @@
+"""`Tables`: the database of a class with tables. It runs the statements of that class, and those of SQL clients."""
+
+import shutil
+import sqlite3
+import tempfile
+import weakref
+from collections.abc import Callable, Sequence
+from functools import cached_property
+from typing import ClassVar, Final
+
+import apsw
+import msgspec
+
+from octopii.machine_api.background import BackgroundQuery, finish_query
+from octopii.sql.engine.database import Database, NeedsFreshRun
+from octopii.sql.engine.vfs import HOST
+from octopii.sql.exceptions import error_from_failure
+from octopii.sql.messages import Failure, LongStatement, NeedsWrite, Result, Statement, Upload, decode_reply, encode
+from octopii.sql.state_machine import SqliteStateMachine
+from octopii.sql.tables.schema import apply_schema
+from octopii.state_machine import environment_of
+from octopii.typed.local_errors import SQLITE_RESULT_CODES
+from octopii.typed.parts import repeat_transaction, retire
+from octopii.version import TABLES_VERSION
+
+QUERY_ONLY_READS: Final = "a query cannot change rows: make the method a @command"
+
+_decode_transaction: Final = msgspec.msgpack.Decoder(tuple[float, int, list[LongStatement]]).decode
+
+
+class OpenWrites:
+    """The open transaction of a command, with its statements so far. Every method raises `OSError` for a fault.
+
+    The statements are kept because the engine may ask for a fresh run, and because a pre-copy passes them on.
+    """
+
+    def __init__(self, database: Database, time: float, seed: int, commit: Callable[["OpenWrites"], None]) -> None:
+        self._database = database
+        self._seed = seed
+        self._commit = commit
+        self._statements: list[Statement] = []
+        self.time: Final = time
+        self._begin(counts_steps=False)
+
+    def _begin(self, *, counts_steps: bool) -> None:
+        self._database.roll_back()
+        self._database.begin(
+            time=self.time, seed=self._seed, counts_steps=counts_steps, foreign_keys=True, as_in_1_0=False
+        )
+
+    def run(self, statement: Statement) -> Result | Failure:
+        """Run the next statement."""
+        self._database.resume(self.time)  # the command may have used another database meanwhile
+        try:
+            result = self._database.run(statement)
+        except NeedsFreshRun:
+            self._begin(counts_steps=True)
+            for earlier in self._statements:
+                self._database.run(earlier)
+            result = self._database.run(statement)
+        self._statements.append(statement)
+        return result
+
+    def commit(self) -> None:
+        """Commit the rows. Raises `IntegrityError` for a deferred foreign key, and then nothing has changed."""
+        if self._database.only_reads:
+            self.roll_back()
+        else:
+            self._commit(self)
+
+    def roll_back(self) -> None:
+        """Undo the rows."""
+        self._database.roll_back()
+
+    def encode(self) -> bytes:
+        """Return what `repeat_transaction` takes."""
+        return encode((self.time, self._seed, self._statements))
+
+
+class Tables(SqliteStateMachine):
+    """A database whose schema is a part of the program. Each class with tables gets a subclass."""
+
+    owner: ClassVar[str] = ""
+    """The name of that class."""
+    schema: ClassVar[Sequence[str]] = ()
+
+    # A new cluster begins with version 1, and one member may run the scripts then, for a query or a snapshot. The
+    # others run them after the activation, and have to get the same file.
+    _lowest_engine_version = TABLES_VERSION
+
+    is_temporary: bool = False
+    """Whether it has created its file outside a node."""
+
+    @cached_property
+    def scratch_dir(self) -> str:
+        """A plain object in a test gets a temporary directory, which is deleted with it."""
+        environment = environment_of(self.clock)
+        if environment.create_scratch_dir is not None or environment.is_replicated:
+            return super().scratch_dir
+        directory = tempfile.mkdtemp(prefix="octopii-")
+        weakref.finalize(self, shutil.rmtree, directory, ignore_errors=True)
+        self.is_temporary = True
+        return directory
+
+    @cached_property
+    def _writer(self) -> Database:
+        """The first use of a new cluster's database runs the scripts."""
+        self.restore(memoryview(b""))
+        return self._trial.database
+
+    def restore(self, data: memoryview) -> None:
+        """Load a snapshot into a new object, and run the scripts that it lacks. Raises `ValueError`."""
+        super().restore(data)
+        try:
+            self._follow_cluster_version()
+            apply_schema(self._trial, self.owner, self.schema)
+            self._writer.fix_schema(self.owner)
+        except BaseException:
+            retire(self)
+            del self._writer  # or the next statement would find a part of the schema
+            raise
+
+    def _add_to_upload(self, part: Upload) -> Failure:
+        """Refuse. Each command with SQL would make every member run the whole upload again."""
+        return Failure(
+            apsw.SQLITE_AUTH,
+            f"nothing was committed: the transaction is too large for the tables of {self.owner}; split it into "
+            "transactions of at most 1,000 statements and 200 KiB",
+        )
+
+    # --- the statements of the class ----------------------------------------------------------------------------------
+
+    def read(self, statement: Statement) -> Result:
+        """Run a statement of a query on what is committed. Raises its error."""
+        self._follow_cluster_version()
+        HOST.has_read_time = False
+        data = self._reader.read(statement, self.clock, time=self.clock.context.time, seed=self.rng.getrandbits(63))
+        if isinstance(data, BackgroundQuery):  # the method is waiting for the rows
+            data = finish_query(data, self.clock)
+        if HOST.has_read_time:
+            self.clock.now()  # the node then runs the query again if that time is old, as for any query
+
+        reply = decode_reply(data)
+        if isinstance(reply, NeedsWrite):
+            raise sqlite3.NotSupportedError(QUERY_ONLY_READS)
+        if isinstance(reply, Failure):
+            raise error_from_result(reply)
+        assert isinstance(reply, Result)
+        return reply
+
+    def begin_command(self) -> OpenWrites:
+        """Begin the transaction of the running command."""
+        return self.begin(self.clock.now(), self.rng.getrandbits(63))
+
+    def begin(self, time: float, seed: int) -> OpenWrites:
+        """Begin a transaction that ignores the turn. A client whose trial is open has to send its statements again."""
+        self._follow_cluster_version()
+        self._trial.end()
+        changes = self._writer.row_changes
+        assert changes is not None
+        changes.is_strict = environment_of(self.clock).writes.commits is not None
+        return OpenWrites(self._writer, time, seed, self._commit_writes)
+
+    def _commit_writes(self, writes: OpenWrites) -> None:
+        failure = self._commit_trial(writes.time)
+        if failure is not None:
+            raise error_from_result(failure)
+        recorded = environment_of(self.clock).writes.transactions
+        if recorded is not None:
+            recorded.append((self, writes.encode()))
+
+
+def error_from_result(failure: Failure) -> sqlite3.Error:
+    """Return the exception for a statement that has failed alike on all members."""
+    error = error_from_failure(failure)
+    # If the command lets this exception pass, `is_local_error` looks at its code. Any code that a user's own SQLite
+    # file could report for a fault, such as SQLITE_FULL or SQLITE_INTERRUPT, would halt all nodes.
+    if failure.code & 0xFF not in SQLITE_RESULT_CODES:
+        error.sqlite_errorcode = apsw.SQLITE_ERROR
+        error.sqlite_errorname = "SQLITE_ERROR"
+    return error
+
+
+@repeat_transaction.register
+def _repeat_transaction(tables: Tables, data: bytes) -> None:
+    time, seed, statements = _decode_transaction(data)
+    writes = tables.begin(time, seed)
+    for statement in statements:
+        result = writes.run(statement)
+        if isinstance(result, Failure) and result.ends_transaction:
+            return  # the standby notices that a commit is missing
+    writes.commit()

@@ -1,0 +1,130 @@
+"""`self.db` and its cursors. They follow the module `sqlite3`, and raise its exceptions."""
+
+import sqlite3
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import islice
+from typing import Any, Final, NoReturn, Self, TypeAlias
+
+from octopii.sql.messages import Result, Statement
+from octopii.sql.tables.parameters import copy_parameters, plain_text
+from octopii.sql.tokens import first_word
+
+GivenParameters: TypeAlias = Sequence[Any] | Mapping[str, Any]
+
+_ROW_STATEMENTS: Final = frozenset({"select", "values", "with", "insert", "update", "delete", "replace"})
+_SCHEMA_STATEMENTS: Final = frozenset({"create", "alter", "drop", "reindex", "analyze"})
+_TRANSACTION_STATEMENTS: Final = frozenset({"begin", "commit", "end", "rollback", "savepoint", "release"})
+
+_ONE_TRANSACTION: Final = (
+    "a command is one transaction: it commits by returning, and rolls back by raising; to undo only a part, call "
+    "another command and catch its exception"
+)
+
+
+class _TupleRows:
+    """Refuses `row_factory`, which a program would otherwise set without an effect."""
+
+    __slots__ = ()
+
+    @property
+    def row_factory(self) -> None:
+        """Always None, because rows are tuples."""
+        return None
+
+    @row_factory.setter
+    def row_factory(self, _factory: object) -> None:
+        raise AttributeError(
+            "self.db has no row_factory: rows are tuples, so unpack them, as in [Order(*row) for row in cursor]"
+        )
+
+
+class Cursor(_TupleRows):
+    """The result of one statement. The statement has run to its end, so later ones do not change these rows."""
+
+    __slots__ = ("_columns", "_rows", "lastrowid", "rowcount")
+
+    def __init__(self, result: Result) -> None:
+        self._columns = result.columns
+        self._rows = iter(result.rows)
+        self.rowcount: int = result.row_count
+        """The number of rows that the statement has changed; -1 if it only reads."""
+        self.lastrowid: int = result.last_row_id
+        """The id of the last row that the command has inserted; 0 if there is none."""
+
+    @property
+    def description(self) -> tuple[tuple[Any, ...], ...] | None:
+        """For each column, its name and six times None; None if the statement has no columns."""
+        if self._columns is None:
+            return None
+        return tuple((name, None, None, None, None, None, None) for name, _type in self._columns)
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Any:
+        return next(self._rows)
+
+    def fetchone(self) -> Any:
+        """Return the next row, or None if there is none."""
+        return next(self._rows, None)
+
+    def fetchmany(self, size: int = 1) -> list[Any]:
+        """Return up to `size` further rows."""
+        return list(islice(self._rows, size))
+
+    def fetchall(self) -> list[Any]:
+        """Return the remaining rows."""
+        return list(self._rows)
+
+
+class Db(_TupleRows):
+    """Runs statements on the tables of one state machine."""
+
+    __slots__ = ("_run",)
+
+    def __init__(self, run: Callable[[Statement], Result]) -> None:
+        self._run = run
+
+    def execute(self, sql: str, parameters: GivenParameters = (), /) -> Cursor:
+        """Run one statement that reads or changes rows."""
+        text = _checked_text(sql)
+        return Cursor(self._run(Statement(text, [copy_parameters(text, parameters)])))
+
+    def executemany(self, sql: str, parameters: Iterable[GivenParameters], /) -> Cursor:
+        """Run a statement that changes rows, once for each set of parameters. The cursor has no rows."""
+        text = _checked_text(sql)
+        if first_word(text) in ("select", "values"):
+            raise sqlite3.ProgrammingError("executemany() returns no rows: call execute() for each SELECT")
+        result = self._run(Statement(text, [copy_parameters(text, each) for each in parameters]))
+        return Cursor(Result(None, [], result.row_count, result.last_row_id))
+
+    def commit(self) -> NoReturn:
+        """Raises `NotSupportedError`, because a command commits by returning."""
+        raise sqlite3.NotSupportedError(f"leave out commit(), because {_ONE_TRANSACTION}")
+
+    def rollback(self) -> NoReturn:
+        """Raises `NotSupportedError`, because a command rolls back by raising."""
+        raise sqlite3.NotSupportedError(f"leave out rollback(), because {_ONE_TRANSACTION}")
+
+    def __enter__(self) -> NoReturn:
+        raise sqlite3.NotSupportedError(f"leave out `with self.db`, because {_ONE_TRANSACTION}")
+
+    def __exit__(self, *_error: object) -> None:
+        """Python looks for this method before it calls `__enter__`."""
+
+
+def _checked_text(sql: str) -> str:
+    """Return the text of a statement that reads or changes rows. Raises an exception for any other."""
+    if not isinstance(sql, str):
+        raise TypeError(f"a statement has to be a str, not {type(sql).__name__}")
+    word = first_word(sql)
+    if word in _ROW_STATEMENTS:
+        return plain_text(sql)
+    if word in _TRANSACTION_STATEMENTS:
+        raise sqlite3.NotSupportedError(f"leave out {word.upper()}, because {_ONE_TRANSACTION}")
+    if word in _SCHEMA_STATEMENTS:
+        raise sqlite3.NotSupportedError(f"a method cannot run {word.upper()}: append a script to the class's schema")
+    raise sqlite3.NotSupportedError(
+        f"self.db runs only SELECT, INSERT, UPDATE, DELETE and REPLACE, not {word!a:.40}: correct the statement, or "
+        "run it with octopii sql"
+    )
