@@ -20,6 +20,9 @@ import msgspec
 MAGIC = b"OMSB"
 FORMAT = 1
 
+SQLITE_HEADER = b"SQLite format 3\x00"
+"""Begins the snapshot of a database instead, and that of a class with tables."""
+
 TARGET_BLOCK_BYTES = 256 << 10
 """Target payload size of a block, in bytes. Encoding one takes well under a millisecond."""
 

@@ -19,11 +19,11 @@ from xxhash import xxh3_64_hexdigest
 from octopii.machine_api.background import BackgroundQuery, background_queries, begin_query
 from octopii.machine_api.cleanup import cleanup_commands
 from octopii.machine_api.quick import query_quickly
+from octopii.machine_api.snapshot_format import SQLITE_HEADER
 from octopii.machines.composite import SQL_MESSAGE, nested_snapshot, read_nested, verify_parts
 from octopii.sql.cleanup import only_deletes
 from octopii.sql.engine.reads import only_reads
 from octopii.sql.messages import Result, Statement
-from octopii.sql.state_machine import SQLITE_HEADER
 from octopii.sql.tables.database import QUERY_ONLY_READS, Tables
 from octopii.sql.tables.db import Db
 from octopii.sql.tables.transaction import CommandTransaction

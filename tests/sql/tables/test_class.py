@@ -1,0 +1,220 @@
+"""A class with tables is one class, which works wherever a `Replicated` class does."""
+
+import copy
+import functools
+import gc
+import os
+import random
+import tempfile
+
+import pytest
+
+from octopii import Replicated, TypedStateMachine, command, migrates, sql
+from octopii.machines import CompositeStateMachine
+from octopii.state_machine import ClockDriver, SnapshotChunks
+from octopii.testing import ManualClock, NotDeterministic, check_determinism, migrate_state
+from tests.documents import blocks
+from tests.sql.member import Member
+from tests.sql.tables.ledger import Ledger, filled, saved, variant
+
+
+def test_objects_have_separate_tables_that_are_deleted_with_them(tmp_path, monkeypatch):
+    """A test needs no clock and no clean-up."""
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    first = filled(1)
+    assert (first.keys(), Ledger().keys()) == ([1], [])
+    assert os.listdir(tmp_path)
+    del first
+    gc.collect()
+    assert not os.listdir(tmp_path)
+
+
+def test_snapshot_has_fields_and_rows_of_one_moment():
+    """It is read after a later command."""
+    ledger = filled(1)
+    frozen = SnapshotChunks(ledger.snapshot())
+    ledger.add(2)
+    data = memoryview(b"".join(frozen))
+    list(ledger.verify_snapshot(data))
+    ledger.restore(data)
+    assert frozen.is_frozen
+    assert ledger.keys() == list(ledger.notes) == [1]
+
+
+def test_restore_with_unreadable_fields_keeps_the_rows():
+    """The snapshot's tables were fine."""
+    ledger = variant(snapshot_version=2)()
+    ledger.add(7)
+    with pytest.raises(ValueError, match="version"):
+        migrate_state(ledger, filled(1))
+    assert ledger.keys() == list(ledger.notes) == [7]
+
+
+def test_script_and_migration_of_fields_run_together():
+    """The migration cannot use the tables."""
+
+    class Next(sql.ReplicatedWithTables):
+        schema = (*Ledger.schema, "ALTER TABLE entry ADD price DEFAULT 7")
+        snapshot_version = 2
+        keys: list[int]
+
+        @migrates(from_version=1)
+        def convert(self, old):
+            with pytest.raises(RuntimeError, match="migrations cannot use db"):
+                self.db.execute("SELECT 1")
+            return {"keys": list(old["notes"])}
+
+    migrated = migrate_state(Next(), filled(1))
+    assert migrated.keys == [1]
+    assert migrated.db.execute("SELECT id, price FROM entry").fetchall() == [(1, 7)]
+
+
+@pytest.mark.parametrize("base", [Replicated, TypedStateMachine])
+def test_recipe_moves_the_records_of_a_running_class(base):
+    """The manual's query finds each record before, during and after the move."""
+
+    class Shop(base):
+        buyers: dict[str, str] = {f"seat {number}": f"buyer {number}" for number in range(2500)}
+
+    (recipe,) = [text for text in blocks("docs/tables.md", "python") if "def move_orders" in text]
+    exec(recipe, names := {"__name__": __name__})
+    shop = migrate_state(names["Shop"](), Shop())
+    for left in (1500, 500, 0):
+        assert shop.move_orders() == left
+        assert [shop.buyer("seat 0"), shop.buyer("seat 2499"), shop.buyer("none")] == ["buyer 0", "buyer 2499", None]
+
+
+def test_class_without_tables_refuses_their_snapshot():
+    """Going back would lose the rows."""
+
+    class Earlier(Replicated):
+        count: int = 0
+
+    with pytest.raises(ValueError, match="tables"):
+        migrate_state(Earlier(), filled(1))
+
+
+def test_snapshot_of_a_plain_database_is_refused():
+    """Its tables have no scripts."""
+    with pytest.raises(ValueError, match="cannot adopt"):
+        Ledger().restore(saved(Member("CREATE TABLE entry (id)").state_machine))
+
+
+@pytest.mark.parametrize("name", ["apply", "query", "snapshot", "verify_snapshot", "restore", "migrate", "db"])
+def test_override_that_would_miss_the_tables_is_refused(name):
+    """That includes one in a later base class."""
+    mixin = type("Mixin", (), {name: lambda self: None})
+    with pytest.raises(TypeError, match=f"cannot override {name}"):
+        type(Ledger)("Both", (Ledger, mixin), {})
+
+
+@pytest.mark.parametrize("name", ["db", "schema", "sql_functions"])
+def test_setting_cannot_be_a_field(name):
+    """An annotation would make it one."""
+    with pytest.raises(TypeError, match=f"{name} cannot be a field"):
+        variant(__annotations__={name: tuple[str, ...]})()
+
+
+def test_compact_of_any_base_class_runs():
+    """The order of the bases does not matter."""
+
+    class Sweeping(Replicated):
+        sweeps: int = 0
+
+        def compact(self):
+            self.sweeps += 1
+
+    for bases in ((Ledger, Sweeping), (Sweeping, Ledger)):
+        ledger = type(Ledger)("Both", bases, {})()
+        ledger.compact()
+        assert ledger.sweeps == 1
+
+
+def test_override_of_compact_still_lets_the_database_compact(monkeypatch):
+    """Unread results of clients would otherwise stay on the disk."""
+    calls = []
+    monkeypatch.setattr(sql.SqliteStateMachine, "compact", lambda self: calls.append(None))
+    variant(compact=lambda self: None)().compact()
+    assert len(calls) == 1
+
+
+class Caches:
+    @functools.cached_property
+    def rows(self):
+        return self.db.execute("SELECT count(*) FROM entry").fetchone()
+
+    @functools.cached_property
+    def repository(self):
+        return [self.db]
+
+
+class Caching(Caches, Ledger): ...
+
+
+def test_cached_property_cannot_read_rows():
+    """A member that has restarted would compute another value."""
+    with pytest.raises(RuntimeError, match="cached_property"):
+        _ = Caching().rows
+
+
+def test_cached_property_can_keep_db_across_a_restore():
+    """A helper object may run the statements of a command."""
+    ledger = Caching()
+    (db,) = ledger.repository
+    migrate_state(ledger, filled(1))
+    assert db.execute("SELECT id FROM entry").fetchall() == [(1,)]
+
+
+def test_init_cannot_use_the_tables():
+    """The message says to write a script."""
+    with pytest.raises(RuntimeError, match="a script"):
+        variant(__init__=lambda self: self.db.execute("INSERT INTO entry VALUES (1, 1)"))()
+
+
+def test_node_refuses_an_object_that_has_used_its_tables():
+    """They are outside its data directory."""
+    with pytest.raises(ValueError, match="create a new one"):
+        ClockDriver(filled(1))
+
+
+def test_copy_is_refused_and_its_remedy_works():
+    """It would share the rows, or lack them."""
+    ledger = filled(1)
+    with pytest.raises(TypeError, match="migrate_state"):
+        copy.deepcopy(ledger)
+    assert migrate_state(Ledger(), ledger).keys() == [1]
+
+
+class App(CompositeStateMachine):
+    def __init__(self):
+        super().__init__({"ledger": Ledger, "db": sql.SqliteStateMachine})
+
+
+def test_part_of_a_composite_keeps_its_rows_in_a_snapshot():
+    """The other part is a database too."""
+    first = App()
+    second = App()
+    for app in (first, second):
+        app.use_clock(ManualClock())
+    first.apply(Ledger.add.options(part="ledger").encode(1))
+    second.restore(saved(first))
+    assert second["ledger"].keys() == [1]
+
+
+@pytest.mark.slow
+def test_check_of_determinism_passes():
+    """A query may read the date."""
+    commands = [Ledger.add.encode(1), Ledger.add.encode(2, "deferred key"), Ledger.add_each.encode([1, 3, -4])]
+    check_determinism(Ledger, commands, queries=[Ledger.select.encode("SELECT *, strftime('%f') FROM entry")])
+
+
+class Unsteady(Ledger):
+    @command
+    def draw(self) -> None:
+        self.db.execute("INSERT INTO entry (value) VALUES (?)", (random.random(),))
+
+
+def test_check_of_determinism_finds_a_row_that_varies():
+    """No result and no field shows it."""
+    with pytest.raises(NotDeterministic):
+        check_determinism(Unsteady, [Unsteady.draw.encode()], other_processes=False)

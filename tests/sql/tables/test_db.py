@@ -1,0 +1,189 @@
+"""`self.db` feels like a connection of `sqlite3`, and names the remedy for what it lacks."""
+
+import enum
+import math
+import sqlite3
+from datetime import datetime
+from decimal import Decimal
+
+import pytest
+
+from octopii import command
+from octopii.sql import pages
+from octopii.typed.local_errors import is_local_error
+from tests.sql.tables.ledger import Ledger, variant
+
+
+class Colour(enum.StrEnum):
+    RED = "red"
+
+
+class Size(enum.IntEnum):
+    LARGE = 3
+
+
+@pytest.fixture
+def db():
+    return Ledger().db
+
+
+def uses_of(db):
+    """Return what a program sees of some statements."""
+    inserted = db.execute("INSERT INTO entry VALUES (?, ?)", (4, "a"))
+    many = db.executemany("INSERT INTO entry VALUES (:id, :value)", ({"id": key, "value": 1.5} for key in (5, 6, 7)))
+    none = db.executemany("INSERT INTO entry VALUES (?, ?)", [])
+    updated = db.execute("UPDATE entry SET value = x'00' WHERE id > 5")
+    returned = db.execute("DELETE FROM entry WHERE id = 7 RETURNING id")
+    written = [inserted.lastrowid, inserted.rowcount, inserted.description, many.rowcount, many.fetchall()]
+    written += [none.rowcount, updated.rowcount, returned.fetchall(), returned.rowcount]
+    rows = db.execute("SELECT id, value AS v FROM entry UNION ALL VALUES (8, NULL), (9, NULL)")
+    read = [rows.description, rows.rowcount, rows.fetchone(), next(rows), rows.fetchmany(), next(iter(rows))]
+    return [*written, *read, rows.fetchall(), rows.fetchone(), list(rows)]
+
+
+def test_cursors_behave_as_those_of_sqlite3(db):
+    """Each way to fetch advances the same cursor."""
+    file = sqlite3.connect(":memory:")
+    file.executescript(Ledger.schema[0])
+    assert uses_of(db) == uses_of(file)
+    file.close()
+
+
+@pytest.mark.parametrize(
+    ("given", "stored"),
+    [
+        (None, None),
+        (True, 1),
+        (-(2**63), -(2**63)),
+        (Size.LARGE, 3),
+        (math.inf, math.inf),
+        (Colour.RED, "red"),
+        ("a\0b", "a\0b"),
+        (bytearray(b"x"), b"x"),
+        (memoryview(b"x"), b"x"),
+    ],
+    ids=repr,
+)
+def test_parameter_of_the_five_types_is_stored(db, given, stored):
+    """A subclass counts as its base."""
+    (found,) = db.execute("SELECT ?", (given,)).fetchone()
+    assert (found, type(found)) == (stored, type(stored))
+
+
+@pytest.mark.parametrize("value", [Decimal(1), datetime(2027, 1, 4), [1], 2**63, -(2**63) - 1, math.nan], ids=repr)
+def test_other_parameter_is_refused(db, value):
+    """SQLite would store something else, or compare it wrongly."""
+    with pytest.raises(sqlite3.ProgrammingError, match=r"cannot be a parameter.*pass "):
+        db.execute("SELECT ?", (value,))
+
+
+def test_mapping_may_have_other_items(db):
+    """A program can pass the attributes of a record."""
+    values = {"a": 1, "b": 2, "c": 3, "größe": 4, "d": object()}
+    assert db.execute("SELECT :a, @b, $c, :größe, ':d'", values).fetchone() == (1, 2, 3, 4, ":d")
+
+
+@pytest.mark.parametrize("parameters", [5, {5}, (), (1, 2), "ab", {"b": 1}, None], ids=repr)
+def test_wrong_parameters_raise_programming_error(db, parameters):
+    """That is what `sqlite3` does."""
+    with pytest.raises(sqlite3.ProgrammingError):
+        db.execute("SELECT :a", parameters)
+
+
+@pytest.mark.parametrize(
+    "habit",
+    [
+        lambda db: db.commit(),
+        lambda db: db.rollback(),
+        lambda db: db.__enter__(),
+        *(lambda db, text=text: db.execute(text) for text in ("BEGIN", "commit", "END", "ROLLBACK", "SAVEPOINT a")),
+    ],
+)
+def test_control_of_the_transaction_names_the_remedy(db, habit):
+    """A command is one transaction."""
+    with pytest.raises(sqlite3.NotSupportedError, match="commits by returning, and rolls back by raising"):
+        habit(db)
+
+
+def test_row_factory_names_the_remedy(db):
+    """On a cursor, it would otherwise have no effect."""
+    for target in (db, db.execute("SELECT 1")):
+        with pytest.raises(AttributeError, match="rows are tuples, so unpack them"):
+            target.row_factory = sqlite3.Row
+
+
+@pytest.mark.parametrize(
+    ("statement", "remedy"),
+    [
+        ("CREATE TABLE x (a)", "append a script"),
+        ("/* */ drop table entry", "append a script"),
+        ("PRAGMA user_version = 1", "octopii sql"),
+        ("SELCT 1", "correct the statement"),
+        ("", "correct the statement"),
+    ],
+)
+def test_statement_that_is_not_about_rows_is_refused(db, statement, remedy):
+    """The message names the remedy."""
+    with pytest.raises(sqlite3.NotSupportedError, match=remedy):
+        db.execute(statement)
+
+
+def test_second_statement_in_one_text_is_refused(db):
+    """Neither of them runs."""
+    with pytest.raises(sqlite3.ProgrammingError, match="one statement"):
+        db.execute("INSERT INTO entry VALUES (1, 1); COMMIT")
+    assert db.execute("SELECT * FROM entry").fetchall() == []
+
+
+def test_executemany_refuses_a_select(db):
+    """Its rows would be lost."""
+    with pytest.raises(sqlite3.ProgrammingError, match="execute"):
+        db.executemany("SELECT ?", [(1,), (2,)])
+
+
+def test_result_above_the_limit_is_an_error(monkeypatch):
+    """It is one in commands and queries alike, and no rows are dropped in silence."""
+    monkeypatch.setattr(pages, "MAX_RESULT_BYTES", 1000)
+    ledger = Ledger()
+    for run in (ledger.select, ledger.db.execute):
+        with pytest.raises(sqlite3.DataError, match="read it in parts"):
+            run("SELECT zeroblob(2000)")
+
+
+@pytest.mark.parametrize(
+    ("statement", "value"),
+    [
+        ("SELECT ?", "\ud800"),
+        ("SELECT ?", 10**30),
+        ("SELECT ?", "x" * 9_000_000),
+        ("SELECT zeroblob(?)", 10**12),
+        ("SELECT CAST(? AS TEXT)", b"\xff"),
+        ("SELECT * FROM words WHERE words MATCH ?", '"open'),
+        ("SELECT * FROM words WHERE words MATCH ?", "nowhere:a"),
+        ("SELECT * FROM words WHERE words MATCH ?", "*unknown"),
+        ("SELECT sum(column1) FROM (VALUES (?), (1))", 2**63 - 1),
+        ("SELECT abs(?)", -(2**63)),
+        ("SELECT 1 LIMIT ?", "many"),
+        ("SELECT json_extract(?, '$.a')", "{"),
+        ("SELECT 'a' REGEXP ?", "("),
+        ("SELECT 'a' LIKE ?", "%" * 60_000),
+        ("SELECT datetime('now', ?)", "localtime"),
+        ("INSERT INTO entry VALUES (?, 0)", 2**63 - 1),
+        ("INSERT INTO entry VALUES (?, 0)", "text"),
+    ],
+    ids=lambda value: ascii(value)[:40],
+)
+def test_bad_input_fails_only_its_command(statement, value):
+    """No node halts, and the earlier rows of the command are undone."""
+
+    class Searching(variant("CREATE VIRTUAL TABLE words USING fts5(body); INSERT INTO words VALUES ('a')")):
+        @command
+        def run(self) -> None:
+            self.add(1)
+            self.db.execute(statement, (value,))
+
+    ledger = Searching()
+    with pytest.raises((sqlite3.Error, UnicodeEncodeError)) as raised:
+        ledger.run()
+    assert not is_local_error(raised.value)
+    assert ledger.add(2) == 1
