@@ -60,7 +60,7 @@ def test_cursors_behave_as_those_of_sqlite3(db):
         (Colour.RED, "red"),
         ("a\0b", "a\0b"),
         (bytearray(b"x"), b"x"),
-        (memoryview(b"x"), b"x"),
+        pytest.param(memoryview(b"x"), b"x", id="memoryview"),
     ],
     ids=repr,
 )
