@@ -31,7 +31,7 @@ TESTED_BY = {
         "from inventory import": "test_the_readme_s_three_processes_serve_its_client",
     },
     "examples/metering/README.md": {"ruff check": "test_the_project_passes_its_own_checks"}
-    | dict.fromkeys(("octopii dev", "curl"), "test_the_project_runs_as_its_readme_says"),
+    | dict.fromkeys(("octopii dev", "curl", "octopii sql"), "test_the_project_runs_as_its_readme_says"),
     "docs/guide.md": {"banned-api": "test_the_guide_s_lines_for_ruff_find_mistakes_only_in_the_class"},
     "docs/sql-reference.md": {
         "def create_metadata_engine": "test_airflow_hooks_of_the_manual_ignore_the_url_of_the_file",

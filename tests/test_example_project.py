@@ -21,7 +21,7 @@ from tests.tidy import Source, imported_modules
 from tests.waiting import wait_long
 
 PROJECT = (ROOT / PROJECT_README).parent
-_INSTALL, (DEV,), REQUESTS, CHECKS = (block.commands for block in BLOCKS if block.page == PROJECT_README)
+_INSTALL, (DEV,), REQUESTS, (SQL_QUERY,), CHECKS = (block.commands for block in BLOCKS if block.page == PROJECT_README)
 
 MISTAKES = {
     "import time; time.time()": "self.clock",
@@ -66,7 +66,7 @@ def test_the_project_passes_its_quick_tests(project):
 
 @pytest.mark.integration
 def test_the_project_runs_as_its_readme_says(project):
-    """`octopii dev` runs both tasks and the web front, which counts a repeated report once."""
+    """`octopii dev` runs both tasks and the web front, which counts a repeated report once. SQL finds the table."""
     require("curl")
     (web,) = free_addresses(1)
     create, report = (request.replace("127.0.0.1:8000", web) for request in REQUESTS)
@@ -75,6 +75,7 @@ def test_the_project_runs_as_its_readme_says(project):
         wait_long(lambda: is_reachable(f"http://{web}/openapi.json"), "the web front serves")
         assert run(create, project) == ""
         assert [json.loads(run(report, project))["left"] for _ in range(2)] == [70, 70]
+        assert run(f"env OCTOPII_CLUSTER={dev.bind} {SQL_QUERY}", project) == "0\n"
         assert dev.press_ctrl_c() == 128 + signal.SIGINT
 
 

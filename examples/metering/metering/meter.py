@@ -48,6 +48,7 @@ class Meter(Invoices):
 
     errors = (UnknownTenant, QuotaExceeded)  # callers receive these classes, with their fields
 
+    # Each report reads these fields, and they grow only with the number of tenants, so they need no table.
     quotas: dict[str, int]  # by tenant
     used: dict[str, dict[str, int]]  # by month and tenant, until the invoice exists
 
@@ -85,8 +86,8 @@ class Meter(Invoices):
         for tenant in tenants:
             units = self.used[month].pop(tenant)
             invoice = Invoice(tenant, month, units, cents=units * CENTS_PER_UNIT)
-            self.invoices.setdefault(tenant, {})[month] = invoice
-            send_invoice.enqueue(invoice)  # the job exists only if this command succeeds
+            self._add_invoice(invoice)
+            send_invoice.enqueue(invoice)  # the field, the row and the job change together, or not at all
         if not self.used[month]:
             del self.used[month]
         return len(tenants)

@@ -1,6 +1,6 @@
-"""Without a cluster, the class is an ordinary object."""
+"""Without a cluster, the class is an ordinary object with a database of its own."""
 
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 
 import pytest
 from octopii.testing import ManualClock, check_determinism, enqueued_jobs
@@ -67,6 +67,17 @@ def test_an_invoice_that_is_sent_twice_keeps_its_first_date():
     meter.clock.advance(60)
     meter.mark_sent("acme", "2027-03")
     assert meter.list_invoices("acme")[0].sent_at == datetime(2027, 4, 1, tzinfo=UTC)
+
+
+def test_deleting_an_invoice_leaves_the_other_months():
+    meter = create_meter()
+    meter.clock.advance(60)
+    meter.record("acme", 5)
+    meter.clock.advance(timedelta(days=30).total_seconds())
+    while meter.create_invoices():
+        pass
+    meter.delete_invoice("acme", "2027-03")
+    assert meter.list_invoices("acme") == [Invoice("acme", "2027-04", units=5, cents=10)]
 
 
 def create_meter_with_a_past_month():
