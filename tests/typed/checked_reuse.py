@@ -13,6 +13,14 @@ def _records(state_machine):
     return {id(node._value): node._value for field in children(state_machine._tracker.root) for node in children(field)}
 
 
+def load_ahead(standby, data):
+    """Restore a snapshot as a standby does before the switch."""
+    standby.clock.octopii_environment.will_restore_again = True
+    standby.restore(data)
+    standby.clock.octopii_environment.will_restore_again = False
+    return standby
+
+
 def checking_reuse(report):
     """Return a patch that calls `report` with the number of kept records, or with 0 if they give a wrong state."""
     restore = TypedStateMachine.restore

@@ -4,11 +4,14 @@ import dataclasses
 
 import pytest
 
+from octopii.replica.apply.work import WakeupWork
 from octopii.replica.deploy import switch
 from octopii.version import CLUSTER_VERSION
+from octopii.wire.requests import CompactRequest
 from tests.replica.deploy.rollouts import Shop, active, listed, order, restart, start, states
 from tests.replica.deploys import running
-from tests.typed.checked_reuse import checking_reuse
+from tests.typed.checked_reuse import checking_reuse, load_ahead
+from tests.typed.edits import written
 
 pytestmark = pytest.mark.slow
 
@@ -27,6 +30,25 @@ class Digested(Stocked):
         return b""
 
 
+# Octopii wraps no method of a mixin, so the tracker sees no call of the next two.
+class CompactMixin:
+    def compact(self):
+        pass
+
+
+class WakeupMixin:
+    def next_wakeup(self):
+        return self.clock.monotonic() + 1.0
+
+
+class Compacted(CompactMixin, Stocked):
+    pass
+
+
+class Timed(WakeupMixin, Compacted):
+    pass
+
+
 def with_a_standby(cls):
     cluster = running(*[cls] * 3, cluster_version=CLUSTER_VERSION, code="a", rolling_deploys=True)
     cluster.world.run_until(lambda: set(states(cluster)) == {"active"})
@@ -38,11 +60,34 @@ def with_a_standby(cls):
     return cluster
 
 
-@pytest.mark.parametrize(("cls", "expected"), [(Stocked, [1, 1]), (Digested, [])])
-def test_standbys_keep_records_unless_the_class_has_a_hook(cls, expected):
-    """A standby calls `digest` too, which could write unnoticed."""
+@pytest.mark.parametrize(("cls", "expected"), [(Stocked, [1, 1]), (Timed, [1, 1]), (Digested, [])])
+def test_standbys_keep_records_unless_they_call_a_hook(cls, expected):
+    """A standby calls `digest`, which could write unnoticed, but no `compact`, and `next_wakeup` only if it leads."""
     with checking_reuse((kept := []).append):
         assert restart(with_a_standby(cls), 2, "b", cls)
+    assert kept == expected
+
+
+@pytest.mark.parametrize(
+    ("cls", "call", "expected"),
+    [
+        (Compacted, lambda cluster: cluster.reply(cluster.nodes[1], CompactRequest(1)), []),
+        (Timed, lambda cluster: cluster.nodes[1].applier.run(WakeupWork()), []),
+        (Stocked, lambda cluster: cluster.reply(cluster.nodes[1], CompactRequest(1)), [1]),
+    ],
+    ids=["compact", "next_wakeup", "neither"],
+)
+def test_a_call_of_compact_or_next_wakeup_ends_the_reuse(cls, call, expected):
+    """Either may have written unnoticed to a record that the next restore would keep."""
+    cluster = running(cls, cluster_version=CLUSTER_VERSION)
+    order(cluster, 1)
+    cluster.settle()
+    state_machine = cluster.nodes[1].applier.state_machine
+    data = written(state_machine)
+    load_ahead(state_machine, data)
+    call(cluster)
+    with checking_reuse((kept := []).append):
+        state_machine.restore(data)
     assert kept == expected
 
 
