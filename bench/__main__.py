@@ -35,6 +35,7 @@ ROWS = (
     "sql_statements",
     "django_requests",
     "sql_writers",
+    "table_transactions",
     "cluster_propose",
     "cluster_variants",
     "cluster_clients",
@@ -59,6 +60,7 @@ ROWS = (
     "large_state",
     "deploy",
     "orders",
+    "table_orders",
     "observed_queries",
 )
 

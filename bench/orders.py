@@ -118,13 +118,14 @@ def rows(effort: Effort) -> Iterator[Row]:
                 yield Row(title=f"{size:,} orders, {model}", unit=unit, digits=2, figures={what: values})
 
 
-def _source(model: str, release: int) -> str:
+def source(model: str, release: int) -> str:
+    """Return the module of a release."""
     return _RELEASE.format(release=release, **MODELS[model])
 
 
 def _import_release(model: str) -> types.ModuleType:
     module = sys.modules["release_1"] = types.ModuleType("release_1")
-    exec(_source(model, 1), vars(module))
+    exec(source(model, 1), vars(module))
     return module
 
 
@@ -160,7 +161,7 @@ def _run_cluster(model: str, size: int, cases: list[str]) -> Figures:
     measure.wait_for_turn()
     with (
         measure.scratch_directory() as directory,
-        contextlib.closing(deploy.Cluster(Path(directory), partial(_source, model))) as cluster,
+        contextlib.closing(deploy.Cluster(Path(directory), partial(source, model))) as cluster,
     ):
         cluster.create(size, 0)
         if "snapshot" in cases:
