@@ -10,6 +10,7 @@ import tempfile
 import pytest
 
 from octopii import Replicated, TypedStateMachine, command, migrates, sql
+from octopii.machine_api.outbox import run_with_outbox
 from octopii.machines import CompositeStateMachine
 from octopii.state_machine import ClockDriver, SnapshotChunks
 from octopii.testing import ManualClock, NotDeterministic, check_determinism, migrate_state
@@ -130,6 +131,48 @@ def test_compact_of_any_base_class_runs():
         assert ledger.sweeps == 1
 
 
+def test_sibling_overrides_what_another_base_only_inherits():
+    """Python's order of bases holds for the methods that a class with tables wraps."""
+
+    class First(Caches, Ledger):
+        def next_wakeup(self):
+            return 100.0
+
+        def compact(self):
+            self.count = 100
+
+    class Silent(First): ...
+
+    class Overriding(First):
+        helper = functools.cached_property(lambda self: 5)
+
+        def next_wakeup(self):
+            return 5.0
+
+        def compact(self):
+            self.count = 5
+
+    class Both(Silent, Overriding): ...
+
+    both = Both()
+    both.compact()
+    assert (both.count, both.next_wakeup(), both.helper) == (5, 5.0, 5)
+
+
+def test_compact_of_a_plain_mixin_can_change_rows_on_a_node():
+    """It can on a plain object too."""
+
+    class Sweeping:
+        def compact(self):
+            self.db.execute("INSERT INTO entry VALUES (1, 0)")
+
+    ledger = type(Ledger)("Both", (Sweeping, Ledger), {})()
+    ledger.use_clock(ManualClock())
+    ClockDriver(ledger)
+    ledger.compact()
+    assert Ledger.keys.decode(ledger.query(Ledger.keys.encode())) == [1]
+
+
 def test_override_of_compact_still_lets_the_database_compact(monkeypatch):
     """Unread results of clients would otherwise stay on the disk."""
     calls = []
@@ -139,6 +182,8 @@ def test_override_of_compact_still_lets_the_database_compact(monkeypatch):
 
 
 class Caches:
+    helper = functools.cached_property(lambda self: 100)
+
     @functools.cached_property
     def rows(self):
         return self.db.execute("SELECT count(*) FROM entry").fetchone()
@@ -199,6 +244,24 @@ def test_part_of_a_composite_keeps_its_rows_in_a_snapshot():
     first.apply(Ledger.add.options(part="ledger").encode(1))
     second.restore(saved(first))
     assert second["ledger"].keys() == [1]
+
+
+@pytest.mark.parametrize("is_direct", [True, False])
+def test_query_within_the_command_of_a_composite_follows_the_rules_of_commands(is_direct):
+    """Its result is replicated, so it cannot read what differs between members."""
+    app = App()
+    app.use_clock(ManualClock())
+    ClockDriver(app)
+    ledger = app["ledger"]
+    ledger.apply(Ledger.add.encode(1))
+
+    def select(text):
+        return ledger.select(text) if is_direct else Ledger.select.decode(ledger.query(Ledger.select.encode(text)))
+
+    assert run_with_outbox([], select, "SELECT id FROM entry") == "[(1,)]"
+    for refused in ("SELECT sqlite_version()", "DELETE FROM entry"):
+        with pytest.raises(sql.Error, match=r"members may differ|only a command"):
+            run_with_outbox([], select, refused)
 
 
 @pytest.mark.slow

@@ -11,6 +11,7 @@ from octopii.sql.messages import Execute, Statement, encode
 from octopii.state_machine import ClockDriver
 from octopii.testing import ManualClock
 from octopii.typed.local_errors import is_local_error
+from octopii.typed.tracking import pending
 from octopii.typed.transactional import class_key
 from octopii.version import CLUSTER_VERSION
 from tests.sql.tables.ledger import Ledger, filled, keys_of
@@ -102,6 +103,21 @@ def test_nested_command_is_undone_with_those_that_it_has_called():
     ledger = Deep()
     ledger.outer()
     assert keys_of(ledger) == [1, 4]
+
+
+def test_nested_command_that_nothing_catches_saves_no_copies(monkeypatch):
+    """With each of them, a loop of nested commands would take quadratic time."""
+
+    class Looping(Ledger):
+        @command
+        def add_three(self) -> None:
+            for key in range(3):
+                self.add(key)
+
+    monkeypatch.delattr(pending, "Savepoints")
+    ledger = Looping()
+    ledger.add_three()
+    assert keys_of(ledger) == [0, 1, 2]
 
 
 def test_fresh_run_repeats_the_earlier_statements(monkeypatch):
@@ -215,15 +231,17 @@ def test_other_thread_cannot_join_a_command():
             with ThreadPoolExecutor(1) as other:
                 return str(other.submit(self.db.execute, "DELETE FROM entry").exception())
 
-    assert "on the thread that runs them" in Threaded().wait()
+    assert "only on the thread that runs commands" in Threaded().wait()
 
 
-def test_object_of_a_node_refuses_statements_outside_its_calls():
-    """A write would reach only that member."""
-    ledger = Ledger()
-    ClockDriver(ledger)
-    with pytest.raises(RuntimeError, match="only commands, queries"):
+def test_object_of_a_replica_can_be_read_but_not_changed_outside_its_calls():
+    """A simulation checks its invariants in that way. A write would reach only that member."""
+    ledger = on_node(CLUSTER_VERSION)
+    ledger.apply(Ledger.add.encode(1))
+    with pytest.raises(sqlite3.NotSupportedError, match="only a command"):
         ledger.db.execute("DELETE FROM entry")
+    assert ledger.keys() == [1]
+    assert ledger.db.execute("SELECT id FROM entry").fetchall() == [(1,)]
 
 
 @pytest.mark.parametrize(
@@ -307,5 +325,7 @@ def test_next_wakeup_cannot_write():
         def next_wakeup(self):
             self.db.execute("DELETE FROM entry")
 
+    ledger = Writing()
+    ClockDriver(ledger)
     with pytest.raises(sqlite3.NotSupportedError):
-        Writing().next_wakeup()
+        ledger.next_wakeup()

@@ -10,6 +10,7 @@ import pytest
 
 from octopii import command
 from octopii.sql import pages
+from octopii.testing import migrate_state
 from octopii.typed.local_errors import is_local_error
 from tests.sql.tables.ledger import Ledger, variant
 
@@ -117,7 +118,8 @@ def test_row_factory_names_the_remedy(db):
     [
         ("CREATE TABLE x (a)", "append a script"),
         ("/* */ drop table entry", "append a script"),
-        ("PRAGMA user_version = 1", "octopii sql"),
+        ("PRAGMA foreign_keys = ON", "leave out PRAGMA"),
+        ("EXPLAIN QUERY PLAN SELECT 1", "octopii sql"),
         ("SELCT 1", "correct the statement"),
         ("", "correct the statement"),
     ],
@@ -133,6 +135,37 @@ def test_second_statement_in_one_text_is_refused(db):
     with pytest.raises(sqlite3.ProgrammingError, match="one statement"):
         db.execute("INSERT INTO entry VALUES (1, 1); COMMIT")
     assert db.execute("SELECT * FROM entry").fetchall() == []
+
+
+def test_generator_of_executemany_sees_the_rows_before_it(db):
+    """It may number them."""
+    numbers = (db.execute("SELECT count(*) + 1 FROM entry").fetchone() for _ in range(3))
+    assert db.executemany("INSERT INTO entry (value) VALUES (?)", numbers).rowcount == 3
+    assert db.execute("SELECT value FROM entry").fetchall() == [(1,), (2,), (3,)]
+
+
+def test_other_method_of_a_connection_names_those_that_exist(db):
+    """Many programs begin with `cursor()`."""
+    with pytest.raises(AttributeError, match=r"has no cursor: call its execute\(\)"):
+        db.cursor()
+
+
+@pytest.mark.parametrize("text", ["*id", "*reads", "*  ID"])
+@pytest.mark.parametrize("column", ["snippet(words, 0, '', '', '', 1)", "highlight(words, 0, '', '')", "rank"])
+def test_special_search_has_the_same_outcome_after_a_restart(column, text):
+    """A command may store the text of the error."""
+
+    def search(ledger):
+        try:
+            return ledger.db.execute(f"SELECT {column} FROM words(?)", (text,)).fetchall()
+        except sqlite3.OperationalError as error:
+            return str(error)
+
+    cls = variant("CREATE VIRTUAL TABLE words USING fts5(body); INSERT INTO words VALUES ('a')")
+    running = cls()
+    for _ in range(3):
+        running.db.execute("SELECT * FROM words(?)", ("a",))
+    assert search(running) == search(migrate_state(cls(), running))
 
 
 def test_executemany_refuses_a_select(db):

@@ -7,9 +7,10 @@ from datetime import timedelta
 import pytest
 from sqlalchemy import create_engine, text
 
-from octopii import ApplyFailed, sql
+from octopii import ApplyFailed, BlockingNode, Config, sql
 from octopii.cli.sql.backup import save_database
 from octopii.machines import CompositeStateMachine, IncrementalStateMachine, InstrumentedStateMachine, KvStateMachine
+from tests.node.cluster import free_addresses
 from tests.sampling import sample
 from tests.sql.tables.ledger import Ledger
 
@@ -114,3 +115,15 @@ def test_endless_statement_of_a_query_ends_at_its_deadline(cluster):
     with pytest.raises((TimeoutError, ApplyFailed)):
         cluster.client.call(Ledger.select.options(timeout=0.3), endless)
     assert cluster.client.call(Ledger.add, 2) == 2
+
+
+@pytest.mark.slow
+def test_program_cannot_read_the_object_of_its_embedded_node(tmp_path):
+    """It would share a connection with the node's thread. The call that the message names works."""
+    (address,) = free_addresses(1)
+    ledger = Ledger()
+    with BlockingNode(Config(members=address, bind_addr=address, data_dir=tmp_path), ledger) as node:
+        node.call(Ledger.add, 1)
+        with pytest.raises(RuntimeError, match="call a query through the node"):
+            ledger.keys()
+        assert node.call(Ledger.keys) == [1]

@@ -24,7 +24,7 @@ def test_new_script_runs_once():
 
 def test_failing_script_refuses_the_first_instance():
     """So `octopii check` and the start of a node fail."""
-    with pytest.raises(TypeError, match=r"Ledger\.schema\[1\] fails: .*syntax"):
+    with pytest.raises(TypeError, match=r"Ledger\.schema\[1\] fails: .*syntax.*CREAT TABLE x"):
         variant("CREAT TABLE x (a)")()
 
 
@@ -112,12 +112,44 @@ def test_script_that_replaces_a_table_keeps_the_rows_that_refer_to_it():
         ledger.db.execute("INSERT INTO child VALUES (2)")
 
 
-def test_delete_beside_a_dropped_table_needs_its_own_script():
-    """There it cascades."""
-    delete = "DELETE FROM entry WHERE id = 1;"
-    with pytest.raises(TypeError, match="a script of its own"):
-        variant(delete + REBUILD)()
-    assert migrate_state(variant(delete, REBUILD)(), with_child()).select("SELECT * FROM child") == "[]"
+@pytest.mark.parametrize(
+    "script",
+    [
+        f"DELETE FROM entry; {REBUILD}",
+        REBUILD.replace("FROM entry", "FROM entry WHERE id > 1"),
+        "UPDATE entry SET id = 2; DROP TABLE later;",
+    ],
+)
+def test_script_that_drops_a_table_cannot_leave_an_orphan(script):
+    """As the message says, it passes if it also deletes that row."""
+    with pytest.raises(ValueError, match="a row of 'child' would refer to a missing row of 'entry'"):
+        migrate_state(variant(script)(), with_child())
+    assert migrate_state(variant(f"{script} DELETE FROM child")(), with_child()).select("SELECT * FROM child") == "[]"
+
+
+def test_script_that_renames_the_original_before_dropping_it_is_refused():
+    """The foreign keys of other tables follow the new name, so each later insert into them would fail."""
+    script = "ALTER TABLE entry RENAME TO old; CREATE TABLE entry (id INTEGER PRIMARY KEY, value); DROP TABLE old"
+    with pytest.raises(TypeError, match=r"'child' would refer to 'old'.*rename the copy"):
+        variant(script)()
+
+
+def test_script_with_its_own_transaction_names_the_remedy():
+    """A dump has these statements."""
+    with pytest.raises(TypeError, match="leave out BEGIN"):
+        variant("BEGIN TRANSACTION; CREATE TABLE x (a); COMMIT;")()
+
+
+def test_script_cannot_touch_the_list_of_scripts():
+    """The program could not restore its own snapshot."""
+    with pytest.raises(TypeError, match="belongs to Octopii"):
+        variant("DELETE FROM octopii_schema")()
+
+
+def test_client_can_analyze():
+    """That creates a table of SQLite's own."""
+    reply = decode_reply(filled(1).apply(encode(Execute([Statement("ANALYZE"), Statement("REINDEX")]))))
+    assert not isinstance(reply, Failure)
 
 
 def test_scripts_give_the_same_file_before_and_after_the_first_activation():
@@ -153,6 +185,10 @@ def test_schema_has_to_be_a_sequence_of_texts(schema):
     [
         ("CREATE TABLE x (a)", []),
         ("/* */ drop table entry", []),
+        (" \vDROP TABLE child", []),
+        ("CREATE VIRTUAL TABLE words USING fts5(body)", []),
+        ("CREATE VIEW ids AS SELECT id FROM entry", []),
+        ("CREATE TRIGGER idle AFTER INSERT ON entry BEGIN SELECT 1; END", []),
         (";CREATE INDEX by_value ON entry (value)", []),
         ("ALTER TABLE entry RENAME value TO amount", []),
         ("DELETE FROM octopii_schema", []),

@@ -17,7 +17,10 @@ SLOW_START_SECONDS = 10.0
 """Seconds after which the user is told why the node does not serve yet."""
 
 _RESET = "If the data does not matter, press Ctrl-C and start with --reset"
-_MISFIT = "the code does not fit the stored data, which is unchanged: add a migration (see docs/deploy.md)"
+_MISFIT = (
+    "the code does not fit the stored data, which is unchanged: add a migration (see docs/deploy.md), or correct the "
+    "script that the error names"
+)
 _ACCEPTED = (
     "the node has applied its latest commands again with the current code, and continues with the data; "
     "these commands may have had another effect this time"

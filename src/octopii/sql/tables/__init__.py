@@ -6,6 +6,7 @@
     database       the half with the tables, which also serves SQL clients
     schema         the scripts that create and change the tables
     transaction    the rows that one command changes
+    writes         an open transaction, of a command or of a script
 
 A command changes its fields, rows and jobs together, or none of them. Its first statement begins a transaction. When
 the method has returned and its result is encoded, these steps follow:

@@ -4,7 +4,7 @@ import shutil
 import sqlite3
 import tempfile
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import cached_property
 from typing import ClassVar, Final
 
@@ -12,69 +12,19 @@ import apsw
 import msgspec
 
 from octopii.machine_api.background import BackgroundQuery, finish_query
-from octopii.sql.engine.database import Database, NeedsFreshRun
+from octopii.sql.engine.database import Database
 from octopii.sql.engine.vfs import HOST
 from octopii.sql.exceptions import error_from_failure
 from octopii.sql.messages import Failure, LongStatement, NeedsWrite, Result, Statement, Upload, decode_reply, encode
 from octopii.sql.state_machine import SqliteStateMachine
 from octopii.sql.tables.schema import apply_schema
+from octopii.sql.tables.writes import OpenWrites
 from octopii.state_machine import environment_of
 from octopii.typed.local_errors import SQLITE_RESULT_CODES
 from octopii.typed.parts import repeat_transaction, retire
 from octopii.version import TABLES_VERSION
 
-QUERY_ONLY_READS: Final = "a query cannot change rows: make the method a @command"
-
 _decode_transaction: Final = msgspec.msgpack.Decoder(tuple[float, int, list[LongStatement]]).decode
-
-
-class OpenWrites:
-    """The open transaction of a command, with its statements so far. Every method raises `OSError` for a fault.
-
-    The statements are kept because the engine may ask for a fresh run, and because a pre-copy passes them on.
-    """
-
-    def __init__(self, database: Database, time: float, seed: int, commit: Callable[["OpenWrites"], None]) -> None:
-        self._database = database
-        self._seed = seed
-        self._commit = commit
-        self._statements: list[Statement] = []
-        self.time: Final = time
-        self._begin(counts_steps=False)
-
-    def _begin(self, *, counts_steps: bool) -> None:
-        self._database.roll_back()
-        self._database.begin(
-            time=self.time, seed=self._seed, counts_steps=counts_steps, foreign_keys=True, as_in_1_0=False
-        )
-
-    def run(self, statement: Statement) -> Result | Failure:
-        """Run the next statement."""
-        self._database.resume(self.time)  # the command may have used another database meanwhile
-        try:
-            result = self._database.run(statement)
-        except NeedsFreshRun:
-            self._begin(counts_steps=True)
-            for earlier in self._statements:
-                self._database.run(earlier)
-            result = self._database.run(statement)
-        self._statements.append(statement)
-        return result
-
-    def commit(self) -> None:
-        """Commit the rows. Raises `IntegrityError` for a deferred foreign key, and then nothing has changed."""
-        if self._database.only_reads:
-            self.roll_back()
-        else:
-            self._commit(self)
-
-    def roll_back(self) -> None:
-        """Undo the rows."""
-        self._database.roll_back()
-
-    def encode(self) -> bytes:
-        """Return what `repeat_transaction` takes."""
-        return encode((self.time, self._seed, self._statements))
 
 
 class Tables(SqliteStateMachine):
@@ -113,7 +63,7 @@ class Tables(SqliteStateMachine):
         super().restore(data)
         try:
             self._follow_cluster_version()
-            apply_schema(self._trial, self.owner, self.schema)
+            apply_schema(self._writer, self.owner, self.schema)
             self._writer.fix_schema(self.owner)
         except BaseException:
             retire(self)
@@ -141,12 +91,22 @@ class Tables(SqliteStateMachine):
             self.clock.now()  # the node then runs the query again if that time is old, as for any query
 
         reply = decode_reply(data)
-        if isinstance(reply, NeedsWrite):
-            raise sqlite3.NotSupportedError(QUERY_ONLY_READS)
+        if isinstance(reply, NeedsWrite):  # its text looked like that of a read
+            raise sqlite3.NotSupportedError("this statement changes the database: run it in a @command")
         if isinstance(reply, Failure):
-            raise error_from_result(reply)
+            raise replicated_error(reply)
         assert isinstance(reply, Result)
         return reply
+
+    def read_replicated(self, statement: Statement) -> Result:
+        """Like `read`, but under the rules of a command, so that the result is the same on all members."""
+        try:
+            result = self.begin_command().run(statement)
+        finally:
+            self.roll_back()
+        if isinstance(result, Failure):
+            raise replicated_error(result)
+        return result
 
     def begin_command(self) -> OpenWrites:
         """Begin the transaction of the running command."""
@@ -159,18 +119,26 @@ class Tables(SqliteStateMachine):
         changes = self._writer.row_changes
         assert changes is not None
         changes.is_strict = environment_of(self.clock).writes.commits is not None
-        return OpenWrites(self._writer, time, seed, self._commit_writes)
+        return OpenWrites(self._writer, time, seed)
 
-    def _commit_writes(self, writes: OpenWrites) -> None:
+    def commit(self, writes: OpenWrites) -> None:
+        """Commit the open transaction. Raises `IntegrityError` for a deferred foreign key, and then rolls back."""
+        if self._writer.only_reads:
+            self.roll_back()
+            return
         failure = self._commit_trial(writes.time)
         if failure is not None:
-            raise error_from_result(failure)
+            raise replicated_error(failure)
         recorded = environment_of(self.clock).writes.transactions
         if recorded is not None:
-            recorded.append((self, writes.encode()))
+            recorded.append((self, encode((writes.time, writes.seed, writes.statements))))
+
+    def roll_back(self) -> None:
+        """Undo the open transaction, if there is one."""
+        self._writer.roll_back()
 
 
-def error_from_result(failure: Failure) -> sqlite3.Error:
+def replicated_error(failure: Failure) -> sqlite3.Error:
     """Return the exception for a statement that has failed alike on all members."""
     error = error_from_failure(failure)
     # If the command lets this exception pass, `is_local_error` looks at its code. Any code that a user's own SQLite
@@ -189,4 +157,4 @@ def _repeat_transaction(tables: Tables, data: bytes) -> None:
         result = writes.run(statement)
         if isinstance(result, Failure) and result.ends_transaction:
             return  # the standby notices that a commit is missing
-    writes.commit()
+    tables.commit(writes)

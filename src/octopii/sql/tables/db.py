@@ -3,7 +3,7 @@
 import sqlite3
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import islice
-from typing import Any, Final, NoReturn, Self, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, NoReturn, Self, TypeAlias
 
 from octopii.sql.messages import Result, Statement
 from octopii.sql.tables.parameters import copy_parameters, plain_text
@@ -76,6 +76,9 @@ class Cursor(_TupleRows):
         """Return the remaining rows."""
         return list(self._rows)
 
+    def close(self) -> None:
+        """Do nothing, because the cursor holds no statement open."""
+
 
 class Db(_TupleRows):
     """Runs statements on the tables of one state machine."""
@@ -95,8 +98,18 @@ class Db(_TupleRows):
         text = _checked_text(sql)
         if first_word(text) in ("select", "values"):
             raise sqlite3.ProgrammingError("executemany() returns no rows: call execute() for each SELECT")
-        result = self._run(Statement(text, [copy_parameters(text, each) for each in parameters]))
-        return Cursor(Result(None, [], result.row_count, result.last_row_id))
+        if isinstance(parameters, Sequence):
+            result = self._run(Statement(text, [copy_parameters(text, each) for each in parameters]))
+            return Cursor(Result(None, [], result.row_count, result.last_row_id))
+
+        # A generator may read the tables for each set, and then has to see the rows of the earlier sets.
+        row_count = 0
+        last_row_id = 0
+        for each in parameters:
+            result = self._run(Statement(text, [copy_parameters(text, each)]))
+            row_count += max(0, result.row_count)
+            last_row_id = result.last_row_id
+        return Cursor(Result(None, [], row_count, last_row_id))
 
     def commit(self) -> NoReturn:
         """Raises `NotSupportedError`, because a command commits by returning."""
@@ -105,6 +118,11 @@ class Db(_TupleRows):
     def rollback(self) -> NoReturn:
         """Raises `NotSupportedError`, because a command rolls back by raising."""
         raise sqlite3.NotSupportedError(f"leave out rollback(), because {_ONE_TRANSACTION}")
+
+    if not TYPE_CHECKING:  # a type checker should report the name itself
+
+        def __getattr__(self, name: str) -> NoReturn:
+            raise AttributeError(f"self.db has no {name}: call its execute() or executemany(), which return a cursor")
 
     def __enter__(self) -> NoReturn:
         raise sqlite3.NotSupportedError(f"leave out `with self.db`, because {_ONE_TRANSACTION}")
@@ -124,6 +142,8 @@ def _checked_text(sql: str) -> str:
         raise sqlite3.NotSupportedError(f"leave out {word.upper()}, because {_ONE_TRANSACTION}")
     if word in _SCHEMA_STATEMENTS:
         raise sqlite3.NotSupportedError(f"a method cannot run {word.upper()}: append a script to the class's schema")
+    if word == "pragma":
+        raise sqlite3.NotSupportedError("leave out PRAGMA: the settings are fixed, and foreign keys are enforced")
     raise sqlite3.NotSupportedError(
         f"self.db runs only SELECT, INSERT, UPDATE, DELETE and REPLACE, not {word!a:.40}: correct the statement, or "
         "run it with octopii sql"

@@ -18,20 +18,21 @@ from xxhash import xxh3_64_hexdigest
 
 from octopii.machine_api.background import BackgroundQuery, background_queries, begin_query
 from octopii.machine_api.cleanup import cleanup_commands
+from octopii.machine_api.outbox import ACTIVE
 from octopii.machine_api.quick import query_quickly
 from octopii.machine_api.snapshot_format import SQLITE_HEADER
 from octopii.machines.composite import SQL_MESSAGE, nested_snapshot, read_nested, verify_parts
 from octopii.sql.cleanup import only_deletes
 from octopii.sql.engine.reads import only_reads
 from octopii.sql.messages import Result, Statement
-from octopii.sql.tables.database import QUERY_ONLY_READS, Tables
+from octopii.sql.tables.database import Tables
 from octopii.sql.tables.db import Db
 from octopii.sql.tables.transaction import CommandTransaction
 from octopii.state_machine import Buffer, Clock, Snapshot, StateMachine, environment_of, pass_clock, restore_snapshot
 from octopii.typed.encoding.layouts import MAX_CACHED_LAYOUTS
 from octopii.typed.leniency import is_creating
-from octopii.typed.machine import Replicated, declared_types, overrides, transparent
-from octopii.typed.method import is_in_query, run_query
+from octopii.typed.machine import Replicated, declared_types, standard
+from octopii.typed.method import is_in_query
 from octopii.typed.parts import FIELDS, TABLES, fields_and_tables, is_database, retire, write_detector
 from octopii.typed.tracking.state import TrackedState
 from octopii.typed.transactional import ALWAYS_TRANSACTIONAL
@@ -51,6 +52,8 @@ class _Access:
     tables: Tables
     transaction: CommandTransaction | None = None
     """That of the running command."""
+    command_thread: int = 0
+    """The thread of that command. A plain object has no apply thread."""
     is_forbidden: bool = False
     """Whether a migration or a cached property is running."""
 
@@ -110,15 +113,14 @@ class ReplicatedWithTables(Replicated):
             if any(name in vars(base) for base in own_bases):
                 raise TypeError(f"{cls.__name__} has tables, so it cannot override {name}: remove or rename it")
 
-        if overrides(cls, "compact"):
-            cls.compact = cls.__with_tables(cls.compact)  # type: ignore[assignment,method-assign]
-        if overrides(cls, "next_wakeup"):
-            cls.next_wakeup = cls.__as_query(cls.next_wakeup)  # type: ignore[assignment,method-assign]
+        if compact := _unguarded(cls, "compact"):
+            cls.compact = cls.__with_tables(compact)  # type: ignore[assignment,method-assign]
 
         # Nothing clears a cached property when rows change, and a member that has restarted would compute it anew.
         for name in {name for base in own_bases for name in vars(base)}:
-            if isinstance(found := inspect.getattr_static(cls, name), functools.cached_property):
-                guarded = functools.cached_property(cls.__without_db(found.func))
+            is_cached = isinstance(inspect.getattr_static(cls, name), functools.cached_property)
+            if is_cached and (compute := _unguarded(cls, name)):
+                guarded = functools.cached_property(cls.__without_db(compute))
                 guarded.__set_name__(cls, name)
                 setattr(cls, name, guarded)
 
@@ -162,25 +164,28 @@ class ReplicatedWithTables(Replicated):
             raise RuntimeError(
                 "a cached_property, __init__ and migrations cannot use db: write a property, a script or a command"
             )
-        if self._tracker.thread != get_ident():
-            return self.__execute_alone(statement)
-        if access.transaction is None:
-            return access.tables.read(statement)
-        if is_in_query() and not only_reads(statement):  # a command has called this query
-            raise sqlite3.NotSupportedError(QUERY_ONLY_READS)
-        return access.transaction.execute(statement)
-
-    def __execute_alone(self, statement: Statement) -> Result:
-        """Run a statement that belongs to no command or query. Only a test may do that, on a plain object."""
+        environment = environment_of(self.clock)
+        only_thread = access.command_thread or environment.apply_thread
+        if only_thread and only_thread != get_ident():
+            raise RuntimeError(
+                "db can be used only on the thread that runs commands and queries: call a query through the node, or "
+                "use octopii.sql.connect"
+            )
         if self._tracker.is_version_1 and self._tracker.is_running:
             raise RuntimeError("a command can use db only after all members have been upgraded from Octopii 1.0")
-        if self._tracker.thread or environment_of(self.clock).is_replicated:
-            raise RuntimeError(
-                "only commands, queries, compact and next_wakeup can use db, on the thread that runs them; elsewhere, "
-                "call a query through the node, or use octopii.sql.connect"
-            )
-        result: Result = self._as_command(self.__execute, statement)
-        return result
+
+        is_query = is_in_query()
+        if access.transaction is not None:
+            if is_query:
+                _require_read(statement)
+            return access.transaction.execute(statement)
+        if not is_query and not environment.is_replicated:  # a test calls `db` of a plain object
+            result: Result = self._as_command(self.__execute, statement)
+            return result
+        _require_read(statement)
+        if ACTIVE.outbox is not None:  # the rows go into the command of another class, or into a digest
+            return access.tables.read_replicated(statement)
+        return access.tables.read(statement)
 
     def _as_command(self, function: Callable[[Any], Any], argument: Any) -> Any:
         return super()._as_command(functools.partial(self.__run_command, function), argument)
@@ -193,10 +198,12 @@ class ReplicatedWithTables(Replicated):
         if access.transaction is not None:
             return access.transaction.run_nested(function, argument)
         access.transaction = CommandTransaction(access.tables)
+        access.command_thread = get_ident()
         try:
             return access.transaction.run_command(function, argument, self._tracker.commit_after)
         finally:
             access.transaction = None
+            access.command_thread = 0
 
     @staticmethod
     def __without_db(method: Callable[[Any], T]) -> Callable[[Any], T]:
@@ -207,18 +214,9 @@ class ReplicatedWithTables(Replicated):
 
         return without_db
 
-    @staticmethod
-    def __as_query(method: Callable[[Any], T]) -> Callable[[Any], T]:
-        @functools.wraps(method)
-        def as_query(self: ReplicatedWithTables) -> T:
-            result: T = self._tracker.query(run_query, method, self)
-            return result
-
-        return as_query
-
     # --- calls --------------------------------------------------------------------------------------------------------
 
-    @transparent
+    @standard
     def apply(self, command: bytes) -> bytes:
         """Run a `@command`, or a command of `octopii.sql`."""
         if SQL_MESSAGE.match(command):
@@ -234,7 +232,7 @@ class ReplicatedWithTables(Replicated):
             return begin_query(self.__access.tables)(command)
         return super().query(command)
 
-    @transparent
+    @standard
     def compact(self) -> None:
         """Free what the database no longer needs. That also happens if an override does not call this method."""
         self.__compact_tables()
@@ -249,13 +247,13 @@ class ReplicatedWithTables(Replicated):
         @functools.wraps(compact)
         def with_tables(self: ReplicatedWithTables) -> None:
             self.__compact_tables()
-            compact(self)
+            self._as_command(compact, self)  # the method of a plain mixin does not do that itself
 
         return with_tables
 
     # --- snapshots ----------------------------------------------------------------------------------------------------
 
-    @transparent
+    @standard
     def snapshot(self) -> Any:
         """Return a frozen view of the tables and the fields."""
         self.__access.require_no_command()
@@ -265,12 +263,12 @@ class ReplicatedWithTables(Replicated):
         """Check the tables and the fields of a snapshot."""
         return verify_parts(self._halves(), data)
 
-    @transparent
+    @standard
     def migrate(self, version: int, data: memoryview) -> Buffer:
         """Leave the fields to `restore`, unless the snapshot is from before the class had tables."""
         return data if _has_tables(data) else self.__migrate_fields(version, data)
 
-    @transparent
+    @standard
     def restore(self, data: memoryview) -> None:
         """Replace the tables and the fields, or neither. The tables begin empty if the snapshot has none."""
         self.__access.require_no_command()
@@ -294,6 +292,33 @@ class ReplicatedWithTables(Replicated):
 
 
 setattr(ReplicatedWithTables, ALWAYS_TRANSACTIONAL, True)
+
+
+def _require_read(statement: Statement) -> None:
+    if not only_reads(statement):
+        raise sqlite3.NotSupportedError("only a command or compact can change rows: make the method a @command")
+
+
+def _unguarded(cls: type, name: str) -> Callable[[Any], Any] | None:
+    """Return a function that runs a method or cached property of the user; None if a class with tables has wrapped it.
+
+    One that is inherited is looked up at each call. A copy in `cls` would hide the overrides of its later siblings.
+    """
+    owner = next(base for base in cls.__mro__ if name in vars(base))
+    if owner is not cls and issubclass(owner, ReplicatedWithTables):
+        return None
+    attribute = vars(owner)[name]
+
+    def call(state_machine: Any) -> Any:
+        if owner is cls:
+            found = attribute.__get__(state_machine, type(state_machine))
+        else:
+            found = getattr(super(cls, state_machine), name)
+        return found if isinstance(attribute, functools.cached_property) else found()
+
+    call.__name__ = name
+    call.__doc__ = attribute.__doc__
+    return call
 
 
 class _Fields(StateMachine):

@@ -9,30 +9,43 @@ from collections.abc import Sequence
 from itertools import pairwise
 from typing import Final
 
-from octopii.sql.engine.trial import Trial
+from octopii.sql.engine.database import Database
 from octopii.sql.engine.vfs import HOST
-from octopii.sql.messages import Failure, Result, Statement, Transaction
-from octopii.sql.tokens import first_word, main_verb, split_statements, tokens, unquote
+from octopii.sql.messages import Failure, Row, Statement, Value
+from octopii.sql.tables.writes import OpenWrites
+from octopii.sql.tokens import first_word, split_statements, tokens, unquote
 
 _CREATE_SCRIPTS: Final = "CREATE TABLE IF NOT EXISTS octopii_schema (number INTEGER PRIMARY KEY, script TEXT NOT NULL)"
 _READ_SCRIPTS: Final = "SELECT script FROM octopii_schema ORDER BY number"
 _ADD_SCRIPT: Final = "INSERT INTO octopii_schema VALUES (?, ?)"
 
-_OLD_FULL_TEXT: Final = frozenset({("using", "fts3"), ("using", "fts4")})
+_FOREIGN_KEYS: Final = """
+    SELECT DISTINCT child.name, reference."table", parent.name IS NOT NULL
+    FROM sqlite_schema AS child
+    JOIN pragma_foreign_key_list(child.name) AS reference
+    LEFT JOIN sqlite_schema AS parent ON parent.type = 'table' AND parent.name = reference."table" COLLATE NOCASE
+    WHERE child.type = 'table'
+    ORDER BY 1, 2
+"""
+"""Lists each table with each one that it refers to, and whether that one exists."""
+
+_FIRST_ORPHAN: Final = "SELECT parent FROM pragma_foreign_key_check(?) LIMIT 1"
 
 
 class _ScriptError(Exception):
     """A script cannot run. The text says why."""
 
 
-def apply_schema(trial: Trial, owner: str, schema: Sequence[str]) -> None:
+def apply_schema(database: Database, owner: str, schema: Sequence[str]) -> None:
     """Run the scripts that the database of the class `owner` lacks. Raises `ValueError`, and `OSError` for a fault."""
-    found = _commit(trial, [Statement(_CREATE_SCRIPTS), Statement(_READ_SCRIPTS)], foreign_keys=False)
-    applied = [str(script) for (script,) in found.rows]
+    writes = OpenWrites(database, time=0.0, seed=0)
+    _run(writes, _CREATE_SCRIPTS)
+    applied = [str(script) for (script,) in _run(writes, _READ_SCRIPTS)]
+    _commit(database)
     _require_unchanged(owner, schema, applied)
     for number in range(len(applied), len(schema)):
         try:
-            _run_script(trial, number, schema[number])
+            _run_script(database, number, schema[number])
         except _ScriptError as error:
             raise ValueError(f"{owner}.schema[{number}] fails: {error}") from None
 
@@ -48,37 +61,64 @@ def _require_unchanged(owner: str, schema: Sequence[str], applied: list[str]) ->
             )
 
 
-def _run_script(trial: Trial, number: int, script: str) -> None:
-    names = [unquote(token).lower() for token in tokens(script)]
-    if not _OLD_FULL_TEXT.isdisjoint(pairwise(names)):
+def _run_script(database: Database, number: int, script: str) -> None:
+    words = [unquote(token).lower() for token in tokens(script)]
+    pairs = set(pairwise(words))
+    if "octopii_schema" in words:
+        raise _ScriptError("the table octopii_schema belongs to Octopii: leave it out")
+    if ("using", "fts3") in pairs or ("using", "fts4") in pairs:
         raise _ScriptError("FTS3 and FTS4 lose hits of very common words: use FTS5")
 
     # SQLite's way to change a column is to copy the table, drop the original, and rename the copy. With foreign keys,
     # DROP TABLE would first delete each row, and a cascade would take the rows of other tables with them.
-    texts = list(split_statements(script))
-    drops_table = any(map(_drops_table, texts))
-    if drops_table and "delete" in map(main_verb, texts):
-        raise _ScriptError(
-            "a script that drops a table runs without foreign keys, so its DELETE would not cascade: move the DELETE "
-            "into a script of its own"
-        )
-    statements = [*map(Statement, texts), Statement(_ADD_SCRIPT, [[number, script]])]
-    _commit(trial, statements, foreign_keys=not drops_table)
-
-
-def _drops_table(sql: str) -> bool:
-    return first_word(sql) == "drop" and list(tokens(sql.lower()))[1:2] == ["table"]
-
-
-def _commit(trial: Trial, statements: list[Statement], *, foreign_keys: bool) -> Result:
-    """Run statements as one transaction, and return the last result."""
+    drops_table = ("drop", "table") in pairs
     HOST.has_read_time = False
-    result = trial.execute(Transaction(0.0, 0, statements, [], foreign_keys, turn=0))
+    writes = OpenWrites(database, time=0.0, seed=0, foreign_keys=not drops_table)
+    for text in split_statements(script):
+        _run_statement_of_script(writes, text)
+    if HOST.has_read_time or database.used_random:
+        raise _ScriptError("a script has no clock and no random numbers: write a constant, or set them in a command")
+    if drops_table:
+        _check_foreign_keys(writes)
+    _run(writes, _ADD_SCRIPT, number, script)
+    _commit(database)
+
+
+def _run_statement_of_script(writes: OpenWrites, text: str) -> None:
+    word = first_word(text)
+    if word in ("begin", "commit", "end"):
+        raise _ScriptError(f"leave out {word.upper()}, because each script is one transaction")
+    try:
+        _run(writes, text)
+    except _ScriptError as error:
+        raise _ScriptError(f"{error}; the statement is {' '.join(text.split())!r:.200}") from None
+
+
+def _check_foreign_keys(writes: OpenWrites) -> None:
+    """Check what SQLite has not enforced. Each table gets its own statement, and so its own limit of steps."""
+    references = _run(writes, _FOREIGN_KEYS)
+    for child, parent, exists in references:
+        if not exists:
+            raise _ScriptError(
+                f"{child!r} would refer to {parent!r}, which is missing; to replace a table, create the copy under a "
+                "new name, drop the original, and then rename the copy"
+            )
+    for child in dict.fromkeys(child for child, _, _ in references):
+        for (parent,) in _run(writes, _FIRST_ORPHAN, child):
+            raise _ScriptError(
+                f"a row of {child!r} would refer to a missing row of {parent!r}; nothing cascades in a script that "
+                "drops a table, so let the script delete or correct such rows"
+            )
+
+
+def _run(writes: OpenWrites, sql: str, *parameters: Value) -> list[Row]:
+    result = writes.run(Statement(sql, [list(parameters)]))
     if isinstance(result, Failure):
         raise _ScriptError(result.message)
-    assert isinstance(result, Result)
-    if HOST.has_read_time or trial.database.used_random:
-        raise _ScriptError("a script has no clock and no random numbers: write a constant, or set them in a command")
-    if (failure := trial.commit(0.0)) is not None:
+    return result.rows
+
+
+def _commit(database: Database) -> None:
+    failure = database.commit()
+    if failure is not None:
         raise _ScriptError(failure.message)
-    return result

@@ -2,10 +2,12 @@
 
 import sqlite3
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 from octopii.sql.messages import Failure, Result, Statement
-from octopii.sql.tables.database import OpenWrites, Tables, error_from_result
+from octopii.sql.tables.database import Tables, replicated_error
+from octopii.sql.tables.writes import OpenWrites
 
 _SAVEPOINT: Final = Statement("SAVEPOINT nested")
 _ROLL_BACK_TO_SAVEPOINT: Final = Statement("ROLLBACK TO nested")
@@ -29,10 +31,10 @@ class CommandTransaction:
             result = function(argument)
             self._require_intact()
             if self._writes is not None:
-                commit_fields(self._writes.commit)
+                commit_fields(partial(self._tables.commit, self._writes))
         except BaseException as error:
             if self._writes is not None:
-                self._writes.roll_back()
+                self._tables.roll_back()
             # The command may have caught the fault, and raised an error that would count as its result.
             if self._fault is not None and self._fault is not error:
                 raise self._fault  # noqa: B904  (the fault keeps its own cause)
@@ -86,7 +88,7 @@ class CommandTransaction:
             raise
         if not isinstance(result, Failure):
             return result
-        failure = error_from_result(result)
+        failure = replicated_error(result)
         if result.ends_transaction:
             self._ending_error = failure
         raise failure

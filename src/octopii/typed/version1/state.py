@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain
-from threading import get_ident
 from typing import Any
 
 import msgspec
@@ -40,7 +39,6 @@ class Version1State(ChangeTracker):
 
     is_version_1 = True
     places: Any = None  # no record is reused under this version
-    thread = 0  # that of the running query
 
     def __init__(self, state_machine: Any, fields: dict[str, StateField]) -> None:
         super().__init__()
@@ -91,15 +89,11 @@ class Version1State(ChangeTracker):
 
     def query(self, function: Callable[..., Any], *arguments: Any) -> Any:
         """Run a function that must not change the state."""
-        was_writable = self.is_writable
-        earlier_thread = self.thread
-        self.is_writable = False
-        self.thread = get_ident()
+        before, self.is_writable = self.is_writable, False
         try:
             return function(*arguments)
         finally:
-            self.is_writable = was_writable
-            self.thread = earlier_thread
+            self.is_writable = before
 
     def snapshot(self, cluster_version: int) -> Iterator[SnapshotBlock]:
         """Return the blocks of the present state. Mutable items are encoded at once: `heapq` gets them uncopied."""
