@@ -9,13 +9,34 @@ from dataclasses import dataclass
 from functools import cache, cached_property
 
 import msgspec
+from msgspec.structs import replace
 
 from octopii import CommandError, StateMachine, command, migrates, query, sql, task
 from octopii.machines import CompositeStateMachine
+from octopii.replica.deploy import phases, switch
 from octopii.sql.messages import Execute, Read, Statement, encode
 from octopii.version import CLUSTER_VERSION
 from tests.replica.deploy.rollouts import Shop, shop, start, states
 from tests.replica.deploys import halted, outcome, result, running
+
+MOMENTS = {
+    "loading": lambda standing: standing.precopy.term,
+    "catching up": lambda standing: standing.is_following,
+    "hold": lambda standing: standing.active.held_at,
+    "complete": lambda standing: standing.copied_at,
+    "switch": lambda standing: standing.active.name == "b",
+    "release": lambda standing: standing.active.name == "b" and not standing.active.held_at,
+}
+
+
+def prolong_catching_up(monkeypatch):
+    """Let the standbys follow for a while. With a small state, they would catch up at once."""
+
+    def find_phase(facts):
+        return phases.find_phase(replace(facts, recent=max(facts.recent, facts.precopy.began_at + 40)))
+
+    monkeypatch.setattr(switch, "find_phase", find_phase)
+    monkeypatch.setattr(switch, "HOLD_SECONDS", 2.0)
 
 
 @task(name="precopied receipt")
@@ -105,6 +126,9 @@ def statements(*texts):
 class Rollout:
     """A cluster with the program "a". Keywords replace the programs."""
 
+    probe = b"orders:" + Shop.listed.encode()
+    """A query that each node has to answer at the end."""
+
     def __init__(self, seed=1, members=3, settings=None, cluster_version=CLUSTER_VERSION, **programs):
         self.rng = random.Random(seed)
         self.programs = {code: program(typed(code)) for code in "abc"} | programs
@@ -115,12 +139,15 @@ class Rollout:
         for node in self.nodes.values():
             node.replica.deploy.switch.min_ahead_bytes = 0
         self.world.run_until(lambda: set(states(cluster)) == {"active"})
-        result(cluster, statements("CREATE TABLE sale (number, price)", "CREATE TABLE last AS SELECT 0 AS price"))
+        self._prepare()
         self.clients = [cluster.client(at=each) for each in self.nodes]
         self.orders, self.sales = [], []
         self.further_statements = ()
         self.has_copied = False
         """Whether a pre-copy has completed the state of a node."""
+
+    def _prepare(self):
+        result(self.cluster, statements("CREATE TABLE sale (number, price)", "CREATE TABLE last AS SELECT 0 AS price"))
 
     def start(self, node_id, code, **settings):
         start(self.cluster, node_id, code, self.programs[code], **settings)
@@ -158,6 +185,20 @@ class Rollout:
         """Write until "b" takes commands."""
         assert self.run(seconds, lambda each: each.active.name == "b" and not each.active.held_at)
 
+    def strike_twice(self):
+        """At two moments of the deploy, let nodes stop, be killed or lose power, and come back with any program."""
+        rng = self.rng
+        nodes = list(self.nodes.values())
+        for moment in sorted(rng.sample(list(MOMENTS), 2), key=list(MOMENTS).index):
+            self.run(3.0, MOMENTS[moment])
+            self.world.run(rng.choice([0, 0, 0.002, 0.05]))
+            victims = rng.sample(nodes, rng.choice([1, 1, 2, len(nodes)]))
+            codes = rng.choice(["", "b", "abc"])
+            for node in victims:
+                rng.choice([node.kill, node.crash, node.stop])()
+            for node in victims:
+                self.start(node.id, rng.choice([node.release.code, node.release.code, *codes]))
+
     def finish(self):
         """Give all nodes the program "b", as an operator would, and check each of them."""
         for _ in range(40):
@@ -169,10 +210,14 @@ class Rollout:
             elif set(states(self.cluster)) == {"active"}:
                 break
             self.world.run(2.0)
+        self.check_nodes()
+
+    def check_nodes(self):
+        """Wait for all calls, and check each node."""
         self.cluster.wait(*self.orders, *self.sales)
         assert not halted(self.cluster)
         for node_id, node in self.nodes.items():
-            assert outcome(self.cluster, b"orders:" + Shop.listed.encode(), at=node_id).error is None
+            assert outcome(self.cluster, self.probe, at=node_id).error is None
             self.check(node.applier)
 
     def check(self, applier):
@@ -184,6 +229,14 @@ class Rollout:
         assert sorted(msgspec.msgpack.decode(each.arguments)["order"] for each in jobs) == told
         rows = [row for each in self.sales for row in rows_of(each.result[0])]
         assert select(machine, "SELECT * FROM sale ORDER BY number") == rows
+
+
+def deployed(rollout):
+    rollout.begin()
+    rollout.switch()
+    rollout.run(0.1)
+    rollout.finish()
+    return rollout
 
 
 def rows_of(reply):

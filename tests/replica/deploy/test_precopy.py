@@ -20,38 +20,15 @@ from octopii.replica.snapshot.snapshotter import Snapshotter
 from octopii.sql.flags import encode_flags
 from octopii.walrus.inspect import ReadOnlyLog
 from octopii.wire.conditions import Conditions, IdempotencyKey
-from tests.replica.deploy.precopies import Rollout, on_bytes, program, select, statements, typed
+from tests.replica.deploy.precopies import MOMENTS, Rollout, deployed, on_bytes, program, prolong_catching_up, select, statements, typed
 from tests.replica.deploy.rollouts import Shop, states
 from tests.replica.deploys import halted, result
-
-MOMENTS = {
-    "loading": lambda standing: standing.precopy.term,
-    "catching up": lambda standing: standing.is_following,
-    "hold": lambda standing: standing.active.held_at,
-    "complete": lambda standing: standing.copied_at,
-    "switch": lambda standing: standing.active.name == "b",
-    "release": lambda standing: standing.active.name == "b" and not standing.active.held_at,
-}
 
 
 @pytest.fixture(autouse=True)
 def long_catching_up(monkeypatch, caplog):
-    """Let the standbys follow for a while. With a small state, they would catch up at once."""
     caplog.set_level("INFO", "octopii")
-
-    def find_phase(facts):
-        return phases.find_phase(replace(facts, recent=max(facts.recent, facts.precopy.began_at + 40)))
-
-    monkeypatch.setattr(switch, "find_phase", find_phase)
-    monkeypatch.setattr(switch, "HOLD_SECONDS", 2.0)
-
-
-def deployed(rollout):
-    rollout.begin()
-    rollout.switch()
-    rollout.run(0.1)
-    rollout.finish()
-    return rollout
+    prolong_catching_up(monkeypatch)
 
 
 @pytest.mark.integration
@@ -478,16 +455,8 @@ def test_acknowledged_results_survive_faults_in_each_phase(seed):
     """Nodes stop, are killed or lose power, and may come back with any program."""
     checks = ("receipts", "verdicts", "majority", "receipts", "receipts")[seed % 5]
     rollout = Rollout(seed, members=5 if seed % 4 == 3 else 3, settings={"result_checks": checks})
-    rng, nodes = rollout.rng, list(rollout.nodes.values())
     rollout.begin()
-    for moment in sorted(rng.sample(list(MOMENTS), 2), key=list(MOMENTS).index):
-        rollout.run(3.0, MOMENTS[moment])
-        rollout.world.run(rng.choice([0, 0, 0.002, 0.05]))
-        victims, codes = rng.sample(nodes, rng.choice([1, 1, 2, len(nodes)])), rng.choice(["", "b", "abc"])
-        for node in victims:
-            rng.choice([node.kill, node.crash, node.stop])()
-        for node in victims:
-            rollout.start(node.id, rng.choice([node.release.code, node.release.code, *codes]))
+    rollout.strike_twice()
     rollout.run(1.0)
     rollout.finish()
 

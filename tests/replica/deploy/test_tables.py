@@ -1,0 +1,245 @@
+"""A deploy of a class with tables keeps its fields, rows and jobs together, with or without a pre-copy."""
+
+from functools import cache
+from itertools import islice
+
+import pytest
+
+from octopii import CommandError, Replicated, TypedStateMachine, command, query, sql
+from octopii.testing.scratch import TemporaryDirectories
+from tests.replica.deploy.depots import DepotRollout, depot
+from tests.replica.deploy.precopies import MOMENTS, Rollout, deployed, prolong_catching_up
+from tests.replica.deploy.rollouts import active, states
+from tests.replica.deploys import add_learner, halted, result, take_snapshots, warnings
+from tests.sampling import sample
+from tests.sql.tables.depot import NEW_COLUMN, TABLES
+
+pytestmark = pytest.mark.integration
+
+
+@pytest.fixture(autouse=True)
+def long_catching_up(monkeypatch, caplog):
+    caplog.set_level("INFO", "octopii")
+    prolong_catching_up(monkeypatch)
+
+
+PRECOPIES = {
+    "alone": {},
+    "part": {"is_part": True},
+    "migration": {"b": depot(1, version=2)},
+    "migration of a part": {"b": depot(1, version=2), "is_part": True},
+    "majority": {"settings": {"result_checks": "majority"}},
+    "verdicts": {"settings": {"result_checks": "verdicts"}},
+}
+
+
+@pytest.mark.parametrize("case", PRECOPIES)
+def test_precopy_carries_fields_rows_and_jobs(case, caplog):
+    """Commands catch errors and fail meanwhile, compactions write rows, and so do SQL clients."""
+    rollout = deployed(DepotRollout(**PRECOPIES[case]))
+    assert rollout.has_copied
+    assert "gives up" not in caplog.text
+    assert rollout.releases() == {0, 1}
+
+
+@pytest.mark.parametrize("is_part", [False, True])
+def test_next_program_alone_rebuilds_the_tables_from_the_log(monkeypatch, is_part):
+    """All nodes lose power before the next program has a snapshot, so each follows the pre-copy again."""
+    rollout = DepotRollout(is_part=is_part)
+    rollout.begin()
+    assert rollout.run(3.0, MOMENTS["hold"])
+    monkeypatch.setattr("octopii.replica.snapshot.snapshotter.Snapshotter.tick", lambda _: None)
+    rollout.switch()
+    rollout.run(0.3)
+    assert rollout.has_copied
+    for node in rollout.nodes.values():
+        node.crash()
+    for node_id in rollout.nodes:
+        rollout.start(node_id, "b")
+    rollout.finish()
+
+
+@pytest.mark.parametrize("is_part", [False, True])
+def test_new_script_runs_once_on_the_rows_at_the_switch(is_part):
+    """Only the parcels of the earlier program get the weight that the script gives them."""
+    scripts = (TABLES, NEW_COLUMN + "UPDATE parcel SET weight = weight + 1")
+    rollout = deployed(DepotRollout(is_part=is_part, b=depot(1, scripts)))
+    assert {(row[2], row[-1]) for row in rollout.contents(1).rows["parcel"]} == {(0, 2), (1, 1)}
+
+
+BAD_SCHEMAS = {
+    "edited": ((TABLES.replace("'opening'", "'start'"),), "is not the script that has run"),
+    "removed": ((), "is missing"),
+    "failing": ((TABLES, NEW_COLUMN + "CREATE UNIQUE INDEX one ON parcel (release)"), "UNIQUE constraint failed"),
+}
+
+
+@pytest.mark.parametrize("is_part", [False, True])
+@pytest.mark.parametrize("case", BAD_SCHEMAS)
+def test_bad_script_stops_the_deploy_while_the_old_program_goes_on(case, is_part):
+    """The first node says why, and serves again with the old program."""
+    scripts, reason = BAD_SCHEMAS[case]
+    rollout = DepotRollout(is_part=is_part, b=depot(1, scripts))
+    rollout.run(0.3)
+    rollout.start(3, "b")
+    rollout.run(1.0)
+    rollout.cluster.wait(*rollout.orders)
+    assert reason in halted(rollout.cluster)[3]
+    assert active(rollout.cluster) == "a"
+
+    rollout.start(3, "a")
+    rollout.run(0.3)
+    rollout.check_nodes()
+    assert rollout.releases() == {0}
+
+
+def test_script_that_fails_only_on_later_rows_prevents_the_switch():
+    """The first node has tried it on an empty table. The commands that were held then go to the old program."""
+    rollout = DepotRollout(b=depot(1, BAD_SCHEMAS["failing"][0]))
+    rollout.start(3, "b")
+    rollout.world.run(1.0)
+    assert not halted(rollout.cluster)
+    rollout.run(0.3)
+    rollout.start(2, "b")
+    rollout.run(1.0)
+    assert "UNIQUE constraint failed" in str(halted(rollout.cluster))
+    assert active(rollout.cluster) == "a"
+
+    for node_id in (2, 3):
+        rollout.start(node_id, "a")
+    rollout.run(0.3)
+    rollout.check_nodes()
+    assert rollout.releases() == {0}
+
+
+@pytest.mark.parametrize("checks", ["receipts", "verdicts", "majority"])
+def test_follower_agrees_after_a_snapshot_that_follows_a_compaction_with_rows(checks):
+    """No command lies between the compaction and the snapshot from which it restarts."""
+    rollout = DepotRollout(settings={"result_checks": checks, "compact_interval": 1.0})
+    rollout.run(0.2)
+    rollout.cluster.wait(*rollout.orders)
+    rollout.world.run_until(lambda: all(row[6] for row in rollout.contents(3).rows["parcel"]))
+    take_snapshots(rollout.cluster, 3)
+    rollout.nodes[3].kill()
+    rollout.start(3, "a")
+    rollout.run(0.5)
+    assert not warnings(rollout.cluster, "")
+    rollout.check_nodes()
+
+
+def test_new_member_gets_fields_and_rows_from_a_snapshot():
+    """It then agrees with the others on further commands."""
+    rollout = DepotRollout(settings={"log_keep_entries": 0})
+    rollout.run(0.3)
+    take_snapshots(rollout.cluster)
+    add_learner(rollout.cluster, 4, rollout.programs["a"], "a")
+    rollout.run(0.5)
+    rollout.check_nodes()
+
+
+# --- a running class gets tables --------------------------------------------------------------------------------------
+
+
+@cache
+def in_fields(base):
+    class Shop(base):
+        buyers: dict[int, str]
+
+        @command
+        def buy(self, seat: int) -> str:
+            if seat % 5 == 0:
+                raise CommandError("not for sale")
+            self.buyers[seat] = "in a field"
+            return self.buyers[seat]
+
+        @query
+        def listed(self) -> dict[int, str]:
+            return dict(self.buyers)
+
+    return Shop
+
+
+class Shop(sql.ReplicatedWithTables):
+    schema = ("CREATE TABLE orders (seat INTEGER PRIMARY KEY, customer TEXT NOT NULL)",)
+
+    buyers: dict[int, str]
+
+    @command
+    def buy(self, seat: int) -> str:
+        self.db.execute("INSERT INTO orders VALUES (?, 'in a row')", (seat,))
+        if seat % 5 == 0:
+            self.move_orders()
+            raise CommandError("not for sale")
+        return "in a row"
+
+    @command
+    def move_orders(self) -> int:
+        for seat in list(islice(self.buyers, 3)):
+            self.db.execute("INSERT INTO orders VALUES (?, ?)", (seat, self.buyers.pop(seat)))
+        return len(self.buyers)
+
+    @query
+    def listed(self) -> dict[int, str]:
+        return dict(self.db.execute("SELECT * FROM orders")) | dict(self.buyers)
+
+
+class ShopRollout(Rollout):
+    """The program "b" gives the class its tables."""
+
+    probe = Shop.listed.encode()
+
+    def __init__(self, base, seed=1):
+        self._directories = TemporaryDirectories()
+        with_tables = self._directories.provide(Shop)
+        super().__init__(seed, a=in_fields(base), b=with_tables, c=with_tables)
+
+    def _prepare(self):
+        """The class brings its tables."""
+
+    def _write(self):
+        self.orders.append(self.rng.choice(self.clients).propose(Shop.buy.encode(len(self.orders)), timeout=300.0))
+
+    def told(self):
+        results = {seat: each.result[0] for seat, each in enumerate(self.orders)}
+        return {seat: Shop.buy.decode(each) for seat, each in results.items() if isinstance(each, bytes)}
+
+    def check(self, applier):
+        assert Shop.listed.decode(applier.state_machine.query(self.probe)) == self.told()
+        assert self.told().keys() == {seat for seat in range(len(self.orders)) if seat % 5}
+
+
+@pytest.mark.parametrize("base", [Replicated, TypedStateMachine])
+def test_running_class_gets_tables_in_one_deploy(base):
+    """From the switch on, a failed command undoes its fields too, even if the class had no transactions before."""
+    rollout = deployed(ShopRollout(base))
+    assert set(rollout.told().values()) == {"in a field", "in a row"}
+    while Shop.move_orders.decode(result(rollout.cluster, Shop.move_orders.encode())):
+        rollout.run(0.02)
+    rollout.check_nodes()
+    assert set(states(rollout.cluster)) == {"active"}
+
+
+# --- faults -----------------------------------------------------------------------------------------------------------
+
+
+def deploy_under_faults(seed):
+    checks = ("receipts", "verdicts", "majority", "receipts", "receipts")[seed % 5]
+    migrated = {"b": depot(1, version=2), "c": depot(2, version=2)} if seed % 3 == 2 else {}
+    members = 5 if seed % 4 == 3 else 3
+    rollout = DepotRollout(seed, members, {"result_checks": checks}, is_part=seed % 2 == 1, **migrated)
+    rollout.begin()
+    rollout.strike_twice()
+    rollout.run(1.0)
+    rollout.finish()
+
+
+@pytest.mark.parametrize("seed", sample(range(40), integration=[0, 1]))
+def test_fields_rows_and_jobs_survive_faults_in_each_phase(seed):
+    """Nodes stop, are killed or lose power, and may come back with any program."""
+    deploy_under_faults(seed)
+
+
+@pytest.mark.heavy
+def test_fields_rows_and_jobs_survive_with_new_seeds(sweep):
+    """The same in runs that no test has tried before."""
+    sweep(deploy_under_faults)

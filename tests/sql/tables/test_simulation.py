@@ -1,0 +1,42 @@
+"""A class with tables in simulated clusters, beside SQL clients and under every kind of fault."""
+
+from unittest import mock
+
+import pytest
+
+from octopii.sim import PROFILES, Simulation
+from octopii.sim.checks.invariants import Checker
+from tests.sql.tables.deliveries import Deliveries, check_jobs, contents_of
+from tests.sql.tables.depot import Depot
+
+
+def simulate(seed, profile="all", **plan):
+    """Run a seed, and return its report. A workload cannot see the jobs, so the simulator's own comparison gets them."""
+    compare_states = Checker.compare_states
+
+    def compare_with_jobs(checker, nodes):
+        compare_states(checker, nodes)
+        for node in nodes:
+            check_jobs(contents_of(node.state_machine), node.applier)
+
+    with mock.patch.object(Checker, "compare_states", compare_with_jobs):
+        return Simulation(Depot, workload=Deliveries, seed=seed, profile=profile, **plan).run()
+
+
+@pytest.mark.slow
+def test_fields_rows_and_jobs_agree_under_faults():
+    """All members have what the callers were told."""
+    assert simulate(1, "chaos", members=3, seconds=4.0).faults
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize("profile", PROFILES)
+def test_fields_rows_and_jobs_agree_in_every_profile(profile):
+    """Among them are new clusters, new members and restarts from snapshots."""
+    assert all(simulate(seed, profile).calls for seed in range(3))
+
+
+@pytest.mark.heavy
+def test_fields_rows_and_jobs_agree_with_new_seeds(sweep):
+    """The seed chooses the profile."""
+    sweep(simulate)
