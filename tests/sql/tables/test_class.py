@@ -271,6 +271,21 @@ def test_check_of_determinism_passes():
     check_determinism(Ledger, commands, queries=[Ledger.select.encode("SELECT *, strftime('%f') FROM entry")])
 
 
+class Blobs(Ledger):
+    @command
+    def put(self, key: int, size: int) -> None:
+        self.db.execute("REPLACE INTO entry VALUES (?, randomblob(?))", (key, size))
+
+
+@pytest.mark.slow_variants
+@pytest.mark.parametrize("prefix", [b"", b"blobs:"], ids=["alone", "part"])
+def test_check_of_determinism_ignores_where_rows_lie_in_the_file(prefix):
+    """Smaller rows leave free pages, which a snapshot drops."""
+    factory = functools.partial(CompositeStateMachine, {"blobs": Blobs}) if prefix else Blobs
+    commands = [prefix + Blobs.put.encode(key, size) for key, size in [(1, 20_000), (2, 9000), (1, 10), (3, 9000)]]
+    check_determinism(factory, commands, queries=[], other_processes=False)
+
+
 class Unsteady(Ledger):
     @command
     def draw(self) -> None:

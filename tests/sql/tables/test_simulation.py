@@ -29,6 +29,12 @@ def test_fields_rows_and_jobs_agree_under_faults():
     assert simulate(1, "chaos", members=3, seconds=4.0).faults
 
 
+@pytest.mark.integration
+def test_simulator_ignores_where_rows_lie_in_the_file():
+    """Members that have restored a snapshot lack the free pages of the others."""
+    assert simulate(20, "rollouts").faults
+
+
 @pytest.mark.heavy
 @pytest.mark.parametrize("profile", PROFILES)
 def test_fields_rows_and_jobs_agree_in_every_profile(profile):

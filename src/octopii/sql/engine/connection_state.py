@@ -21,7 +21,7 @@ from typing import Any, Final
 
 import apsw
 
-from octopii.sql.tokens import unquote, words
+from octopii.sql.tokens import quote, unquote, words
 
 AUTOMERGE_ROW_ID: Final = 2
 """The row of the table NAME_stat in which FTS3 and FTS4 store their only setting."""
@@ -47,7 +47,7 @@ class ConnectionState:
         """Whether any statement so far has a recursive query or one of `JSON_AGGREGATES`, also in a view or trigger."""
 
         for (name,) in self._query(_LOADED_ON_DEMAND):
-            self._query(f"EXPLAIN QUERY PLAN SELECT 1 FROM {_quote(name)}")
+            self._query(f"EXPLAIN QUERY PLAN SELECT 1 FROM {quote(name)}")
         self.shadow_tables: Final = [name for _, name, kind, *_ in self._query("PRAGMA table_list") if kind == "shadow"]
         """The tables in which virtual tables keep their data."""
         self.unhashed_tables: Final = {name for name in self.shadow_tables if name.endswith("_docsize")}
@@ -74,7 +74,7 @@ class ConnectionState:
             name = names.pop()
             if name not in found:
                 found.add(name)
-                keys = self._query(f"PRAGMA foreign_key_list({_quote(name)})")
+                keys = self._query(f"PRAGMA foreign_key_list({quote(name)})")
                 for _, _, parent, _, _, on_update, on_delete, _ in keys:
                     if {on_update, on_delete} - {"NO ACTION", "RESTRICT"}:
                         names.append(parent)
@@ -86,17 +86,17 @@ class ConnectionState:
             self._watched_tables.add(shadow_table)
             # FTS5 reads the version of its settings only when it looks a term up, and 'rebuild' stores that version.
             # A longer word would be a phrase in an index of trigrams, which may refuse phrases.
-            self._query(f"SELECT 1 FROM {_quote(owner)}('zq9') LIMIT 1")
+            self._query(f"SELECT 1 FROM {quote(owner)}('zq9') LIMIT 1")
         elif kind == "docsize":
             # Only `contentless_delete` adds the third column. A search of the schema would miss its abbreviations.
-            columns = [name for _, name, *_ in self._query(f"PRAGMA table_info({_quote(shadow_table)})")]
+            columns = [name for _, name, *_ in self._query(f"PRAGMA table_info({quote(shadow_table)})")]
             if columns == ["id", "sz", "origin"]:
-                self._empty_writes[shadow_table] = f"DELETE FROM {_quote(owner)} WHERE 0"
+                self._empty_writes[shadow_table] = f"DELETE FROM {quote(owner)} WHERE 0"
         elif kind == "segdir":
             settings = f"{owner}_stat"
             self._fts4_settings.add(settings)
             # FTS4 reads this row when it first writes a segment, and loses the row whenever it empties its index.
-            if self._query(f"SELECT 1 FROM {_quote(settings)} WHERE id = {AUTOMERGE_ROW_ID} AND value"):
+            if self._query(f"SELECT 1 FROM {quote(settings)} WHERE id = {AUTOMERGE_ROW_ID} AND value"):
                 self._watched_tables.add(shadow_table)
 
     def _query(self, sql: str) -> list[Any]:
@@ -147,7 +147,3 @@ class ConnectionState:
         """Let SQLite compile each statement again before its next run, as it has to for a new authorizer."""
         self._connection.authorizer = self._connection.authorizer
         self.must_expire = False
-
-
-def _quote(name: str) -> str:
-    return "`" + name.replace("`", "``") + "`"

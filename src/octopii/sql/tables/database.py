@@ -13,6 +13,7 @@ import msgspec
 
 from octopii.machine_api.background import BackgroundQuery, finish_query
 from octopii.sql.engine.database import Database
+from octopii.sql.engine.dump import dump
 from octopii.sql.engine.vfs import HOST
 from octopii.sql.exceptions import error_from_failure
 from octopii.sql.messages import Failure, LongStatement, NeedsWrite, Result, Statement, Upload, decode_reply, encode
@@ -21,7 +22,7 @@ from octopii.sql.tables.schema import apply_schema
 from octopii.sql.tables.writes import OpenWrites
 from octopii.state_machine import environment_of
 from octopii.typed.local_errors import SQLITE_RESULT_CODES
-from octopii.typed.parts import repeat_transaction, retire
+from octopii.typed.parts import dump_rows, repeat_transaction, retire
 from octopii.version import TABLES_VERSION
 
 _decode_transaction: Final = msgspec.msgpack.Decoder(tuple[float, int, list[LongStatement]]).decode
@@ -77,6 +78,11 @@ class Tables(SqliteStateMachine):
             f"nothing was committed: the transaction is too large for the tables of {self.owner}; split it into "
             "transactions of at most 1,000 statements and 200 KiB",
         )
+
+    def dump(self) -> bytes:
+        """Return the committed rows."""
+        self._writer  # noqa: B018  (creates the file)
+        return dump(self._path)
 
     # --- the statements of the class ----------------------------------------------------------------------------------
 
@@ -147,6 +153,11 @@ def replicated_error(failure: Failure) -> sqlite3.Error:
         error.sqlite_errorcode = apsw.SQLITE_ERROR
         error.sqlite_errorname = "SQLITE_ERROR"
     return error
+
+
+@dump_rows.register
+def _dump_rows(tables: Tables) -> bytes:
+    return tables.dump()
 
 
 @repeat_transaction.register

@@ -1,0 +1,25 @@
+"""What the checks compare to decide whether two state machines have the same state."""
+
+from octopii.state_machine import SnapshotChunks, StateMachine
+from octopii.typed.parts import FIELDS, TABLES, dump_rows, fields_and_tables, routed_parts
+
+
+def comparable_state(state_machine: StateMachine) -> bytes:
+    """Return the snapshot, but for a class with tables its rows in place of their file.
+
+    Where a row lies in the file depends on when that member has restored a snapshot or returned its free pages.
+    """
+    parts = [part for _, part in routed_parts(state_machine)]
+    if not any(map(fields_and_tables, parts)):
+        return _snapshot(state_machine)
+    return b"".join(map(_comparable_part, parts))
+
+
+def _comparable_part(part: StateMachine) -> bytes:
+    if halves := fields_and_tables(part):
+        return dump_rows(halves[TABLES]) + _snapshot(halves[FIELDS])
+    return _snapshot(part)
+
+
+def _snapshot(state_machine: StateMachine) -> bytes:
+    return b"".join(SnapshotChunks(state_machine.snapshot()))
