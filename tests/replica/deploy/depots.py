@@ -6,6 +6,7 @@ from octopii import migrates, sql
 from octopii.client.core.protocol import unwrap_result
 from octopii.machines import CompositeStateMachine, KvStateMachine
 from octopii.testing.scratch import TemporaryDirectories
+from octopii.version import CLUSTER_VERSION
 from tests.replica.deploy.precopies import Rollout
 from tests.sql.tables.deliveries import Deliveries, check_contents, check_jobs, contents_of
 from tests.sql.tables.depot import TABLES, Depot
@@ -33,7 +34,7 @@ def in_composite(cls):
 class DepotRollout(Rollout):
     """Keywords replace the classes of the programs "a", "b" and "c". Compactions and comparisons are frequent."""
 
-    def __init__(self, seed=1, members=3, settings=None, *, is_part=False, **classes):
+    def __init__(self, seed=1, members=3, settings=None, *, is_part=False, cluster_version=CLUSTER_VERSION, **classes):
         self._directories = TemporaryDirectories()
         self.prefix = b"depot:" if is_part else b""
         self.probe = self.prefix + Depot.find.encode("nothing")
@@ -43,7 +44,7 @@ class DepotRollout(Rollout):
             code: self._directories.provide(in_composite(cls) if is_part else cls) for code, cls in classes.items()
         }
         settings = {"compact_interval": 0.1, "digest_interval": 0.1} | (settings or {})
-        super().__init__(seed, members, settings, **programs)
+        super().__init__(seed, members, settings, cluster_version, **programs)
 
     def _prepare(self):
         """The class brings its tables."""
@@ -68,9 +69,18 @@ class DepotRollout(Rollout):
     def check_nodes(self):
         """Also compare the nodes, after the last compaction that has anything to do."""
         self.cluster.wait(*self.orders)
-        self.world.run(0.5)
+        self.wait_for_stocktaking()
         super().check_nodes()
         assert all(self.contents(each) == self.contents(1) for each in self.nodes)
+
+    def wait_for_stocktaking(self):
+        """Wait until a compaction has counted all parcels, and all nodes have come that far."""
+        self.world.run_until(lambda: self.cluster.leader and self._has_counted(self.cluster.leader))
+        self.cluster.settle()
+
+    def _has_counted(self, node):
+        machine = node.applier.state_machine
+        return not (machine["depot"] if self.prefix else machine).due
 
     def releases(self):
         """Return the releases that have stored parcels."""

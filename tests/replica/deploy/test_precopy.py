@@ -20,7 +20,17 @@ from octopii.replica.snapshot.snapshotter import Snapshotter
 from octopii.sql.flags import encode_flags
 from octopii.walrus.inspect import ReadOnlyLog
 from octopii.wire.conditions import Conditions, IdempotencyKey
-from tests.replica.deploy.precopies import MOMENTS, Rollout, deployed, on_bytes, program, prolong_catching_up, select, statements, typed
+from tests.replica.deploy.precopies import (
+    MOMENTS,
+    Rollout,
+    deployed,
+    on_bytes,
+    program,
+    prolong_catching_up,
+    select,
+    statements,
+    typed,
+)
 from tests.replica.deploy.rollouts import Shop, states
 from tests.replica.deploys import halted, result
 

@@ -10,8 +10,9 @@ from octopii.testing.scratch import TemporaryDirectories
 from tests.replica.deploy.depots import DepotRollout, depot
 from tests.replica.deploy.precopies import MOMENTS, Rollout, deployed, prolong_catching_up
 from tests.replica.deploy.rollouts import active, states
-from tests.replica.deploys import add_learner, halted, result, take_snapshots, warnings
+from tests.replica.deploys import add_learner, halted, result, take_snapshots
 from tests.sampling import sample
+from tests.sql.tables.deliveries import check_contents
 from tests.sql.tables.depot import NEW_COLUMN, TABLES
 
 pytestmark = pytest.mark.integration
@@ -28,6 +29,7 @@ PRECOPIES = {
     "part": {"is_part": True},
     "migration": {"b": depot(1, version=2)},
     "migration of a part": {"b": depot(1, version=2), "is_part": True},
+    "cluster version 8": {"cluster_version": 8},
     "majority": {"settings": {"result_checks": "majority"}},
     "verdicts": {"settings": {"result_checks": "verdicts"}},
 }
@@ -42,21 +44,42 @@ def test_precopy_carries_fields_rows_and_jobs(case, caplog):
     assert rollout.releases() == {0, 1}
 
 
-@pytest.mark.parametrize("is_part", [False, True])
-def test_next_program_alone_rebuilds_the_tables_from_the_log(monkeypatch, is_part):
-    """All nodes lose power before the next program has a snapshot, so each follows the pre-copy again."""
-    rollout = DepotRollout(is_part=is_part)
+def lose_power_after_a_precopy(monkeypatch, rollout):
+    """The next program has applied commands by then, but has no snapshot of its own."""
     rollout.begin()
     assert rollout.run(3.0, MOMENTS["hold"])
     monkeypatch.setattr("octopii.replica.snapshot.snapshotter.Snapshotter.tick", lambda _: None)
     rollout.switch()
     rollout.run(0.3)
     assert rollout.has_copied
+    rollout.cluster.wait(*rollout.orders)
+    rollout.wait_for_stocktaking()
     for node in rollout.nodes.values():
         node.crash()
+
+
+@pytest.mark.parametrize("is_part", [False, True])
+def test_next_program_alone_rebuilds_the_tables_from_the_log(monkeypatch, is_part):
+    """Each node follows the pre-copy again."""
+    rollout = DepotRollout(is_part=is_part)
+    lose_power_after_a_precopy(monkeypatch, rollout)
     for node_id in rollout.nodes:
         rollout.start(node_id, "b")
     rollout.finish()
+
+
+def test_accepted_replay_keeps_the_parcels_from_before_a_precopy_has_ended(monkeypatch):
+    """A third program repeats their statements, and runs only the later commands itself."""
+    rollout = DepotRollout()
+    lose_power_after_a_precopy(monkeypatch, rollout)
+    before = rollout.contents(3).parcels.values()
+    for node_id in rollout.nodes:
+        rollout.start(node_id, "c", accept_replay=True)
+    rollout.world.run(6.0)
+    contents = rollout.contents(1 + states(rollout.cluster).index("active"))
+    check_contents(contents)
+    expected = [(key, name, 2 if release else 0, luck, at) for key, name, release, luck, at in before]
+    assert list(contents.parcels.values()) == expected
 
 
 @pytest.mark.parametrize("is_part", [False, True])
@@ -118,12 +141,11 @@ def test_follower_agrees_after_a_snapshot_that_follows_a_compaction_with_rows(ch
     rollout = DepotRollout(settings={"result_checks": checks, "compact_interval": 1.0})
     rollout.run(0.2)
     rollout.cluster.wait(*rollout.orders)
-    rollout.world.run_until(lambda: all(row[6] for row in rollout.contents(3).rows["parcel"]))
+    rollout.wait_for_stocktaking()
     take_snapshots(rollout.cluster, 3)
     rollout.nodes[3].kill()
     rollout.start(3, "a")
     rollout.run(0.5)
-    assert not warnings(rollout.cluster, "")
     rollout.check_nodes()
 
 

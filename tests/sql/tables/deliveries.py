@@ -58,11 +58,12 @@ class Deliveries(Workload):
         if not self._count:  # the simulator observes the first query, so its result must not depend on the time
             return Depot.count.encode()
         kind = rng.choice(("find", "read", "try"))
+        flags = encode_flags(rng.choice(FLAGS))
         if kind == "find":
             return Depot.find.encode(f"n{rng.randint(0, self._count)}")
         if kind == "read":
-            return encode(Read(Statement("SELECT count(*) FROM parcel")))
-        return encode(Try(Transaction(1e9, rng.getrandbits(63), [Statement(rng.choice(TRIED))], [])))
+            return encode(Read(Statement(flags + "SELECT count(*) FROM parcel")))
+        return encode(Try(Transaction(1e9, rng.getrandbits(63), [Statement(flags + rng.choice(TRIED))], [])))
 
     def check_states(self, states):
         found = [contents_of(each) for each in states]
@@ -109,10 +110,16 @@ def check_contents(contents):
     assert [(parcels, luck) for _, parcels, luck, _ in rows["stocktaking"]] == contents.stocktakings
     counted = Counter(row[6] for row in rows["parcel"] if row[6] is not None)
     assert counted == {number: parcels for number, parcels, *_ in rows["stocktaking"]}
+    assert [row[1] for row in rows["parcel"] if row[6] is None] == list(contents.due)
     assert rows["visit"][0] == ["opening", 0, 0]
 
 
+def job_keys(contents):
+    """Return the keys of the jobs that belong to these contents: one for each parcel and each stocktaking."""
+    return sorted([*contents.parcels, *(f"stocktaking {number}" for number, *_ in contents.rows["stocktaking"])])
+
+
 def check_jobs(contents, applier):
-    """Check that a simulated member has one job for each parcel, and no other."""
+    """Check that a simulated member has exactly these jobs."""
     jobs = applier.state.built_in.jobs.index.jobs.values()
-    assert sorted(msgspec.msgpack.decode(each.arguments)["name"] for each in jobs) == sorted(contents.parcels)
+    assert sorted(msgspec.msgpack.decode(each.arguments)["name"] for each in jobs) == job_keys(contents)

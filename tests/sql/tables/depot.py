@@ -17,6 +17,9 @@ SNAPSHOT_VERSION = 1
 SHELVES = 5
 """So few that most parcels try a shelf that is taken."""
 
+STOCKTAKING_SECONDS = 0.2
+"""A compaction is due this long after a parcel was stored."""
+
 FAILURES = ("raise", "orphan", "bad field", "roll back")
 """The ways in which `store` can fail after it has written. A command that calls it can only catch the first."""
 
@@ -33,6 +36,7 @@ TABLES = """
     END;
     CREATE TABLE stocktaking (id INTEGER PRIMARY KEY, parcels INTEGER, luck INTEGER, at DEFAULT CURRENT_TIMESTAMP);
     CREATE TABLE visit (name TEXT PRIMARY KEY, parcels INTEGER, luck INTEGER);
+    CREATE TABLE ballast (data BLOB);
     INSERT INTO visit VALUES ('opening', 0, 0);
 """
 
@@ -56,6 +60,7 @@ class Contents:
 
     parcels: dict[str, Parcel]
     shelves: dict[int, str]
+    due: dict[str, float]
     stocktakings: list[tuple[int, int]]
     rows: dict[str, list[list[int | str | None]]]
 
@@ -67,6 +72,7 @@ class Depot(sql.ReplicatedWithTables):
 
     parcels: dict[str, Parcel]
     shelves: dict[int, str]
+    due: dict[str, float]
     stocktakings: list[tuple[int, int]]
 
     @command
@@ -79,6 +85,7 @@ class Depot(sql.ReplicatedWithTables):
             (name, self.release),
         ).fetchone()
         self.parcels[name] = parcel
+        self.due[name] = self.clock.monotonic() + STOCKTAKING_SECONDS
         self._shelve(name)
         self._fail(name, failure)
         assert self.find(name) == [name]
@@ -87,7 +94,7 @@ class Depot(sql.ReplicatedWithTables):
     def _shelve(self, name: str) -> None:
         (shelf,) = self.db.execute("SELECT abs(random() % ?) + changes() - 1", (SHELVES,)).fetchone()
         with suppress(sqlite3.IntegrityError):
-            self.db.execute("UPDATE parcel SET shelf = ? WHERE name = ?", (shelf, name))
+            self.db.execute("UPDATE parcel SET shelf = ? WHERE name LIKE ?", (shelf, name.upper()))
             self.shelves[shelf] = name
 
     def _fail(self, name: str, failure: str) -> None:
@@ -118,12 +125,23 @@ class Depot(sql.ReplicatedWithTables):
         return []
 
     def compact(self) -> None:
-        """Count the parcels that are new since the last time."""
+        """Count the parcels that are new since the last time. Now and then, fail after that."""
         number = len(self.stocktakings) + 1
         new = self.db.execute("UPDATE parcel SET stocktaking = ? WHERE stocktaking IS NULL", (number,)).rowcount
-        if new:
-            insert = "INSERT INTO stocktaking (parcels, luck) VALUES (?, random()) RETURNING parcels, luck"
-            self.stocktakings.append(self.db.execute(insert, (new,)).fetchone())
+        if not new:
+            return
+        insert = "INSERT INTO stocktaking (parcels, luck) VALUES (?, random()) RETURNING luck"
+        (luck,) = self.db.execute(insert, (new,)).fetchone()
+        self.stocktakings.append((new, luck))
+        self.due.clear()
+        announce.options(key=f"stocktaking {number}").enqueue(f"stocktaking {number}")
+        if luck % 5 == 0:
+            raise CommandError("miscounted")
+
+    def next_wakeup(self) -> float | None:
+        """This raises unless the fields and the rows belong to the same moment."""
+        oldest = self.db.execute("SELECT name FROM parcel WHERE stocktaking IS NULL ORDER BY id LIMIT 1").fetchone()
+        return None if oldest is None else self.due[oldest[0]]
 
     @query
     def find(self, name: str) -> list[str]:
@@ -131,13 +149,15 @@ class Depot(sql.ReplicatedWithTables):
 
     @query
     def count(self) -> tuple[int, int]:
-        return len(self.parcels), self.db.execute("SELECT count(*) FROM parcel").fetchone()[0]
+        return len(self.parcels), self.db.execute("SELECT count(*) FROM parcel WHERE name LIKE upper(name)").fetchone()[
+            0
+        ]
 
     @query
     def contents(self) -> Contents:
         tables = ("parcel", "label", "search", "stocktaking", "visit")
         rows = {each: list(map(list, self.db.execute(f"SELECT * FROM {each} ORDER BY rowid"))) for each in tables}
-        return Contents(dict(self.parcels), dict(self.shelves), list(self.stocktakings), rows)
+        return Contents(dict(self.parcels), dict(self.shelves), dict(self.due), list(self.stocktakings), rows)
 
     if SNAPSHOT_VERSION > 1:
 
