@@ -4,7 +4,7 @@
                            [--rate 100] [--profile restarts] [--fault "kill one"] [--report FILE] [--keep DIRECTORY]
 
 The time is divided between the cluster sizes with each available kind of network, and the scenarios in `deploys/`.
-`--profile deploys` or `undeclared` runs only that scenario, and a choice of nodes, network or faults leaves both out.
+`--profile deploys`, `tables` or `undeclared` runs only that one. A choice of nodes, network or faults leaves them out.
 `--profile sick` runs only the faults in `sick/`. Each of them occurs at least once, however short the time is.
 The run ends with a report in Markdown. The exit code is 1 if a problem was found. Ctrl-C stops the run and cleans up.
 """
@@ -21,6 +21,7 @@ from functools import partial
 from pathlib import Path
 
 from tests.chaos.deploys.run import DeployReport, deploys
+from tests.chaos.deploys.tables import tables
 from tests.chaos.deploys.undeclared import undeclared_changes
 from tests.chaos.namespaces import available, remove_leftovers
 from tests.chaos.nemesis import PROFILES
@@ -35,7 +36,7 @@ DEFAULT_MINUTES = 10.0
 
 DEPLOYS = "deploys"
 
-SCENARIOS = {"undeclared": undeclared_changes, DEPLOYS: deploys}
+SCENARIOS = {"undeclared": undeclared_changes, "tables": tables, DEPLOYS: deploys}
 
 SICK = "sick"
 

@@ -7,6 +7,8 @@ import shutil
 import signal
 import subprocess
 import sys
+from collections.abc import Collection
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -207,11 +209,15 @@ class ChaosCluster(ProcessCluster):
         await self.network.close()
 
 
-def complaints(directory: Path) -> list[str]:
-    """Return lines of the log output in a directory that indicate a bug: tracebacks and failed assertions."""
+def complaints(directory: Path, expected: Collection[str] = ()) -> list[str]:
+    """Return lines of the log output in a directory that indicate a bug: tracebacks and failed assertions.
+
+    A traceback does not count if the line before it has one of the `expected` texts.
+    """
     found = []
     for path in sorted(directory.glob("*.log")):
-        for line in path.read_text().splitlines():
-            if "Traceback" in line or "AssertionError" in line:
+        for before, line in pairwise(["", *path.read_text().splitlines()]):
+            is_expected = any(text in before for text in expected)
+            if ("Traceback" in line and not is_expected) or "AssertionError" in line:
                 found.append(f"{path.stem}: {line[:200]}")
     return found

@@ -4,12 +4,14 @@ import asyncio
 import subprocess
 import sys
 from pathlib import Path
+from types import ModuleType
 from typing import Any, NamedTuple
 
 from tests.chaos.cluster import SETTINGS
 from tests.chaos.deploys import shop
-from tests.chaos.nemesis import info_of
+from tests.chaos.nemesis import RECOVERY_SECONDS, info_of
 from tests.support.processes import ProcessCluster, Server, toml
+from tests.waiting import eventually
 
 MAX_COMMAND_BYTES = 16 << 10
 """Small, so that a transaction of a few times this size sends its statements ahead."""
@@ -29,9 +31,9 @@ class Release(NamedTuple):
     def __str__(self) -> str:
         return f"release {self.number}" + " with the migration" * (self.snapshot_version > 1)
 
-    def install(self, directory: Path) -> Path:
+    def install(self, directory: Path, program: ModuleType = shop) -> Path:
         """Write the source below a directory, and return the directory of this release."""
-        source = Path(shop.__file__).read_text(encoding="utf-8")
+        source = Path(program.__file__).read_text(encoding="utf-8")
         source = source.replace("\nRELEASE = 0\n", f"\nRELEASE = {self.number}\n")
         source = source.replace("\nSNAPSHOT_VERSION = 1\n", f"\nSNAPSHOT_VERSION = {self.snapshot_version}\n")
         home = directory / f"release-{self.number}-{self.snapshot_version}"
@@ -67,14 +69,40 @@ class Hosts(ProcessCluster):
         for node_id in self.addresses.keys() - self.processes.keys():
             self.start_node(node_id)
 
+    def install(self, node_id: int) -> Path:
+        """Write the source that a node shall run, and return its directory."""
+        return self.installed[node_id].install(self.directory)
+
     def start_node(self, node_id: int) -> None:
         """Start one node. Does not wait for it."""
-        home = self.installed[node_id].install(self.directory)
+        home = self.install(node_id)
         with self.log_path(node_id).open("a") as log:
             print(f"--- starting {self.installed[node_id]}", file=log, flush=True)
         server = Server.from_command(self.command(node_id), self.log_path(node_id), cwd=home)
         server.spawn(stdout=subprocess.DEVNULL)
         self.servers[node_id] = server
+
+    async def start_and_wait(self) -> None:
+        """Start the nodes of a new cluster, and wait until all of them serve."""
+        self.start_stopped()
+        name = self.directory.name
+
+        async def are_ready() -> bool:
+            assert all(process.poll() is None for process in self.processes.values()), f"a node of {name} has ended"
+            statuses = (await self.statuses()).values()
+            serving = [each for each in statuses if not each["not_ready"] and each["deploy"]["state"] == "active"]
+            return len(serving) == len(self.addresses)
+
+        await eventually(are_ready, f"the nodes of {name} are ready", RECOVERY_SECONDS)
+
+    async def wait_for_archive(self, index: int) -> None:
+        """Wait until the archive has an entry."""
+
+        async def has_arrived() -> bool:
+            archives = [status["archive"] for status in (await self.statuses()).values()]
+            return any((archive["index"] or 0) >= index for archive in archives)
+
+        await eventually(has_arrived, f"the archive has entry {index}", RECOVERY_SECONDS)
 
     async def statuses(self) -> dict[int, dict[str, Any]]:
         """Return the status of each node that answers."""

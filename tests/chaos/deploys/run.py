@@ -9,10 +9,11 @@ import subprocess
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, field
 from itertools import groupby
 from pathlib import Path
+from typing import Any
 
 from octopii import Client, OctopiiError, sql
 from octopii.replica.deploy.phases import Phase
@@ -74,26 +75,35 @@ class Point:
 
 
 async def deploys(*, minutes: float, seed: int, say: Callable[[str], None], keep: Path | None = None) -> DeployReport:
-    """Run the scenario, and always clean up. If a problem was found, all directories are copied to `keep`."""
-    report = DeployReport(seed, minutes)
+    """Run the scenario of this module."""
+    return await run_scenario(Scenario, DeployReport(seed, minutes), say, keep)
+
+
+async def run_scenario(
+    create: Callable[..., Any], report: DeployReport, say: Callable[[str], None], keep: Path | None
+) -> DeployReport:
+    """Run a scenario, and always clean up. If a problem was found, all directories are copied to `keep`."""
     with tempfile.TemporaryDirectory(prefix="octopii-chaos-", ignore_cleanup_errors=True) as directory:
         async with contextlib.AsyncExitStack() as stack:
-            scenario = Scenario(Path(directory), report, stack, say)
+            scenario = create(Path(directory), report, stack, say)
             try:
                 await scenario.run()
             except (AssertionError, OctopiiError) as error:  # a wait or a call has not ended in time
                 report.problems.append(repr(error))
         for cluster in scenario.clusters:
-            report.problems += complaints(cluster)
+            report.problems += complaints(cluster, scenario.expected_errors)
             if report.problems:
                 show_logs(cluster, say)
         if report.problems and keep is not None:
-            shutil.copytree(directory, keep / f"seed-{seed}-deploys", dirs_exist_ok=True)
+            shutil.copytree(directory, keep / f"seed-{report.seed}-{report.title.lower()}", dirs_exist_ok=True)
     return report
 
 
 class Scenario:
     """The steps of a run. `stack` ends its processes and clients."""
+
+    expected_errors = ()
+    """Texts of the errors that a node may log with a traceback."""
 
     def __init__(
         self, directory: Path, report: DeployReport, stack: contextlib.AsyncExitStack, say: Callable[[str], None]
@@ -117,7 +127,7 @@ class Scenario:
         state = await read_state(client)
         self._report.events["programs that have served"] = len(list(groupby(order[2] for order in state.orders)))
         self._add("the cluster", contradictions(state, outcomes))
-        await self._wait_for_archive(hosts, await client.read_index())
+        await hosts.wait_for_archive(await client.read_index())
         for node_id, address in hosts.addresses.items():
             self._add(f"node {node_id}", differences(await _state_at(address), state))
         hosts.kill()
@@ -137,14 +147,7 @@ class Scenario:
         hosts = Hosts(self._directory / name, release, *options, size=size)
         self._stack.callback(hosts.kill)
         self.clusters.append(hosts.directory)
-        hosts.start_stopped()
-
-        async def are_ready() -> bool:
-            assert all(process.poll() is None for process in hosts.processes.values()), f"a node of {name} has ended"
-            statuses = (await hosts.statuses()).values()
-            return sum(not each["not_ready"] and each["deploy"]["state"] == "active" for each in statuses) == size
-
-        await eventually(are_ready, f"the nodes of {name} are ready", RECOVERY_SECONDS)
+        await hosts.start_and_wait()
         return hosts
 
     async def _deploy(self, hosts: Hosts, client: Client) -> dict[str, Outcome]:
@@ -183,7 +186,7 @@ class Scenario:
                 if plan.number % ROUNDS_PER_EXPORT == 1:
                     known = dict(customers.outcomes)
                     self._points.append(Point(await client.read_index(), operator.release, known))
-                    await self._wait_for_archive(hosts, self._points[-1].index)
+                    await hosts.wait_for_archive(self._points[-1].index)
                 if plan.number >= MIN_ROUNDS and time.monotonic() > began + report.minutes * 60:
                     break
         finally:
@@ -201,13 +204,6 @@ class Scenario:
         for outcome in customers.outcomes.values():
             report.events[f"writes: {outcome if outcome in (REFUSED, UNKNOWN) else 'acknowledged'}"] += 1
         return customers.outcomes
-
-    async def _wait_for_archive(self, hosts: Hosts, index: int) -> None:
-        async def has_arrived() -> bool:
-            archives = [status["archive"] for status in (await hosts.statuses()).values()]
-            return any((archive["index"] or 0) >= index for archive in archives)
-
-        await eventually(has_arrived, f"the archive has entry {index}", RECOVERY_SECONDS)
 
     async def _restore_point(self, point: Point, newest: Release, final: State, outcomes: dict[str, Outcome]) -> None:
         """Export an earlier state with the release of its time, and restore it with the newest release."""
@@ -229,8 +225,9 @@ class Scenario:
         self._report.events["restores of an earlier state"] += 1
 
 
-async def _state_at(address: str) -> State:
-    """Return the state that one node has itself, once it has applied all that is committed."""
+@contextlib.asynccontextmanager
+async def caught_up(address: str) -> AsyncIterator[Client]:
+    """Yield a client that stays with one node, once that has applied all that is committed."""
     async with Client([address], limits=STAYING, timeout=RECOVERY_SECONDS) as client:
         index = await client.read_index()
 
@@ -238,4 +235,10 @@ async def _state_at(address: str) -> State:
             return (await client.node_status())["applied_index"] >= index
 
         await eventually(has_applied, f"{address} applies entry {index}", RECOVERY_SECONDS)
+        yield client
+
+
+async def _state_at(address: str) -> State:
+    """Return the state that one node has itself."""
+    async with caught_up(address) as client:
         return await read_state(client, "stale")
