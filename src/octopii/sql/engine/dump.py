@@ -18,7 +18,7 @@ def dump(path: str) -> bytes:
     """Return the committed rows of all tables, with their row ids."""
     with closing(apsw.Connection(path)) as connection:
         tables = connection.execute(_TABLES).fetchall()
-        return msgspec.msgpack.encode({name: _rows(connection, name, has_ids=not wr) for name, wr in tables})
+        return msgspec.msgpack.encode({name: _rows(connection, str(name), has_ids=not wr) for name, wr in tables})
 
 
 def _rows(connection: apsw.Connection, table: str, *, has_ids: bool) -> list[bytes]:
