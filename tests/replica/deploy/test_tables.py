@@ -7,13 +7,15 @@ import pytest
 
 from octopii import CommandError, Replicated, TypedStateMachine, command, query, sql
 from octopii.testing.scratch import TemporaryDirectories
+from octopii.version import CLUSTER_VERSION
+from octopii.wire.requests import PauseRequest
 from tests.replica.deploy.depots import DepotRollout, depot
 from tests.replica.deploy.precopies import MOMENTS, Rollout, deployed, prolong_catching_up
 from tests.replica.deploy.rollouts import active, states
-from tests.replica.deploys import add_learner, halted, result, take_snapshots
+from tests.replica.deploys import add_learner, deploy, halted, result, running, take_snapshots
 from tests.sampling import sample
-from tests.sql.tables.deliveries import check_contents
-from tests.sql.tables.depot import NEW_COLUMN, TABLES
+from tests.sql.tables.deliveries import check_contents, contents_of
+from tests.sql.tables.depot import NEW_COLUMN, TABLES, Depot
 
 pytestmark = pytest.mark.integration
 
@@ -88,6 +90,25 @@ def test_new_script_runs_once_on_the_rows_at_the_switch(is_part):
     scripts = (TABLES, NEW_COLUMN + "UPDATE parcel SET weight = weight + 1")
     rollout = deployed(DepotRollout(is_part=is_part, b=depot(1, scripts)))
     assert {(row[2], row[-1]) for row in rollout.contents(1).rows["parcel"]} == {(0, 2), (1, 1)}
+
+
+def test_new_script_runs_on_the_same_rows_in_a_deploy_with_a_pause():
+    """That is the way for a cluster without `rolling_deploys`."""
+    directories = TemporaryDirectories()
+    earlier = directories.provide(depot(0))
+    later = directories.provide(depot(0, (TABLES, NEW_COLUMN + "UPDATE parcel SET weight = 2")))
+    cluster = running(earlier, earlier, earlier, cluster_version=CLUSTER_VERSION, code="a", rolling_deploys=False)
+    result(cluster, Depot.store.encode("before"))
+    cluster.reply(cluster.leader, PauseRequest(request_id=1, is_paused=True))
+    waiting = cluster.client().propose(Depot.store.encode("meanwhile"), timeout=60.0)
+    for node_id in cluster.nodes:
+        deploy(cluster, node_id, later, CLUSTER_VERSION, "b")
+    cluster.reply(cluster.wait_for_leader(), PauseRequest(request_id=2, is_paused=False))
+    cluster.wait(waiting)
+    cluster.world.run(2.0)
+    assert not halted(cluster)
+    for node in cluster.nodes.values():
+        assert [row[-1] for row in contents_of(node.applier.state_machine).rows["parcel"]] == [2, 1]
 
 
 BAD_SCHEMAS = {
