@@ -83,7 +83,7 @@ class Hosts(ProcessCluster):
         self.servers[node_id] = server
 
     async def start_and_wait(self) -> None:
-        """Start the nodes of a new cluster, and wait until all of them serve."""
+        """Start the nodes that have no process, and wait until all nodes serve."""
         self.start_stopped()
         name = self.directory.name
 

@@ -135,10 +135,17 @@ class Scenario:
         for node_id in node_ids:
             hosts.disks[node_id].empty()
             self._report.events["full disks"] += 1
-        for node_id, status in (await hosts.statuses()).items():
+
+        async def have_answered():
+            statuses.update(await hosts.statuses())
+            return statuses.keys() == hosts.addresses.keys()
+
+        statuses = {}
+        await eventually(have_answered, "all nodes tell their status", RECOVERY_SECONDS)
+        for node_id, status in statuses.items():
             if status["failure"]:
-                self._say(f"node {node_id} has halted: {status['failure']}")
                 assert node_id in node_ids, status["failure"]
+                assert "OSError" in status["failure"], status["failure"]
                 self._report.events["halts at a full disk"] += 1
                 hosts.kill(node_id)
         await hosts.start_and_wait()

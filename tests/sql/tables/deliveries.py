@@ -105,7 +105,8 @@ def check_contents(contents):
     """Check that the fields and all tables have the same parcels, shelves and stocktakings."""
     rows = contents.rows
     assert [tuple(row[:5]) for row in rows["parcel"]] == list(contents.parcels.values())
-    assert rows["label"] == rows["search"] == [[name] for name in contents.parcels]
+    assert len(rows["parcel"]) == contents.stored
+    assert rows["label"] == rows["search"] == list(contents.labels.values()) == [[name] for name in contents.parcels]
     assert {row[5]: row[1] for row in rows["parcel"] if row[5] is not None} == contents.shelves
     assert [(parcels, luck) for _, parcels, luck, _ in rows["stocktaking"]] == contents.stocktakings
     counted = Counter(row[6] for row in rows["parcel"] if row[6] is not None)

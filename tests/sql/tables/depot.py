@@ -58,7 +58,9 @@ def announce(name: str) -> str:
 class Contents:
     """All fields, and the rows of all tables."""
 
+    stored: int
     parcels: dict[str, Parcel]
+    labels: dict[str, list[str]]
     shelves: dict[int, str]
     due: dict[str, float]
     stocktakings: list[tuple[int, int]]
@@ -70,7 +72,9 @@ class Depot(sql.ReplicatedWithTables):
     schema = (TABLES, NEW_COLUMN)[:SNAPSHOT_VERSION]
     release: ClassVar[int] = RELEASE
 
+    stored: int = 0
     parcels: dict[str, Parcel]
+    labels: dict[str, list[str]]  # unlike the other values, a new list is checked only at the end of its command
     shelves: dict[int, str]
     due: dict[str, float]
     stocktakings: list[tuple[int, int]]
@@ -84,7 +88,9 @@ class Depot(sql.ReplicatedWithTables):
             VALUES (?, ?, random(), strftime('%F %H:%M:%f', 'now')) RETURNING id, name, release, luck, stored_at""",
             (name, self.release),
         ).fetchone()
+        self.stored += 1
         self.parcels[name] = parcel
+        self.labels[name] = [name]
         self.due[name] = self.clock.monotonic() + STOCKTAKING_SECONDS
         self._shelve(name)
         self._fail(name, failure)
@@ -103,7 +109,7 @@ class Depot(sql.ReplicatedWithTables):
         if failure == "orphan":
             self.db.execute("INSERT INTO label VALUES ('nobody')")
         if failure == "bad field":
-            self.stocktakings.append(name)
+            self.labels[name].append([])
         if failure == "roll back":
             with suppress(sqlite3.IntegrityError):
                 self.db.execute("INSERT OR ROLLBACK INTO parcel (name) VALUES (?)", (name,))
@@ -149,15 +155,16 @@ class Depot(sql.ReplicatedWithTables):
 
     @query
     def count(self) -> tuple[int, int]:
-        return len(self.parcels), self.db.execute("SELECT count(*) FROM parcel WHERE name LIKE upper(name)").fetchone()[
-            0
-        ]
+        return self.stored, self.db.execute("SELECT count(*) FROM parcel WHERE name LIKE upper(name)").fetchone()[0]
 
     @query
     def contents(self) -> Contents:
         tables = ("parcel", "label", "search", "stocktaking", "visit")
         rows = {each: list(map(list, self.db.execute(f"SELECT * FROM {each} ORDER BY rowid"))) for each in tables}
-        return Contents(dict(self.parcels), dict(self.shelves), dict(self.due), list(self.stocktakings), rows)
+        labels = {name: list(each) for name, each in self.labels.items()}
+        return Contents(
+            self.stored, dict(self.parcels), labels, dict(self.shelves), dict(self.due), list(self.stocktakings), rows
+        )
 
     if SNAPSHOT_VERSION > 1:
 

@@ -11,7 +11,7 @@ from tests.sql.tables.depot import Depot
 
 
 def simulate(seed, profile="all", **plan):
-    """Run a seed, and return its report. A workload cannot see the jobs, so the simulator's own comparison gets them."""
+    """Run a seed, and return its report. A workload cannot see jobs, so the comparison of the members checks them."""
     compare_states = Checker.compare_states
 
     def compare_with_jobs(checker, nodes):
@@ -26,7 +26,7 @@ def simulate(seed, profile="all", **plan):
 @pytest.mark.slow
 def test_fields_rows_and_jobs_agree_under_faults():
     """All members have what the callers were told."""
-    assert simulate(1, "chaos", members=3, seconds=4.0).faults
+    assert simulate(2, "chaos", members=3, seconds=4.0).faults
 
 
 @pytest.mark.integration
