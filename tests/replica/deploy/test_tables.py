@@ -111,6 +111,42 @@ def test_new_script_runs_on_the_same_rows_in_a_deploy_with_a_pause():
         assert [row[-1] for row in contents_of(node.applier.state_machine).rows["parcel"]] == [2, 1]
 
 
+def ledger(*later_scripts):
+    class Ledger(sql.ReplicatedWithTables):
+        schema = ("CREATE TABLE entry (cents INTEGER)", *later_scripts)
+
+        @command
+        def book(self, cents: int) -> None:
+            self.db.execute("INSERT INTO entry VALUES (?)", (cents,))
+
+    return Ledger
+
+
+def restart_without_a_pause(script):
+    """Give one member after the other a new script, with a command before each restart. No result shows a row."""
+    directories = TemporaryDirectories()
+    earlier = directories.provide(ledger())
+    later = directories.provide(ledger(script))
+    cluster = running(earlier, earlier, earlier, cluster_version=CLUSTER_VERSION, code="a", rolling_deploys=False)
+    for node_id in cluster.nodes:
+        result(cluster, ledger().book.encode(node_id))
+        deploy(cluster, node_id, later, CLUSTER_VERSION, "b")
+    cluster.world.run(30.0)
+    return cluster
+
+
+def test_script_that_has_changed_other_rows_on_each_member_halts_all_but_one():
+    """No later command shows these rows, so only their hash in `octopii_schema` can."""
+    reasons = halted(restart_without_a_pause("UPDATE entry SET cents = cents * 100"))
+    assert len(reasons) == 2
+    assert all("octopii_schema" in reason for reason in reasons.values())
+
+
+def test_script_that_has_changed_the_same_rows_at_different_times_halts_nobody():
+    """Members compare the hash only once they have the same scripts."""
+    assert not halted(restart_without_a_pause("CREATE TABLE plan (name); INSERT INTO plan VALUES ('free')"))
+
+
 BAD_SCHEMAS = {
     "edited": ((TABLES.replace("'opening'", "'start'"),), "is not the script that has run"),
     "removed": ((), "is missing"),

@@ -193,7 +193,7 @@ def test_schema_has_to_be_a_sequence_of_texts(schema):
         ("ALTER TABLE entry RENAME value TO amount", []),
         ("DELETE FROM octopii_schema", []),
         ("UPDATE OCTOPII_SCHEMA SET script = ''", []),
-        ("INSERT INTO octopii_schema VALUES (?, ?)", [9, "the statement that records a script"]),
+        ("INSERT INTO octopii_schema VALUES (?, ?, ?)", [9, "the statement that records a script", 0]),
     ],
 )
 def test_client_cannot_change_the_schema(text, parameters):

@@ -4,7 +4,7 @@ import shutil
 import sqlite3
 import tempfile
 import weakref
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import cached_property
 from typing import ClassVar, Final
 
@@ -20,9 +20,9 @@ from octopii.sql.messages import Failure, LongStatement, NeedsWrite, Result, Sta
 from octopii.sql.state_machine import SqliteStateMachine
 from octopii.sql.tables.schema import apply_schema
 from octopii.sql.tables.writes import OpenWrites
-from octopii.state_machine import environment_of
+from octopii.state_machine import Clock, environment_of
 from octopii.typed.local_errors import SQLITE_RESULT_CODES
-from octopii.typed.parts import dump_rows, repeat_transaction, retire
+from octopii.typed.parts import dump_rows, repeat_transaction, retire, script_hashes
 from octopii.version import TABLES_VERSION
 
 _decode_transaction: Final = msgspec.msgpack.Decoder(tuple[float, int, list[LongStatement]]).decode
@@ -41,6 +41,23 @@ class Tables(SqliteStateMachine):
 
     is_temporary: bool = False
     """Whether it has created its file outside a node."""
+
+    _hash_of_scripts: int = 0
+
+    @property
+    def _digest_key(self) -> str:
+        """Members with different numbers of scripts have nothing to compare yet."""
+        return f"octopii_schema/{len(self.schema)}"
+
+    def use_clock(self, clock: Clock) -> None:
+        """Use `clock`, and let the members compare what the scripts have changed."""
+        super().use_clock(clock)
+        environment_of(clock).writes.fields.add(self._digest_key)
+
+    def script_hashes(self) -> dict[str, int]:
+        """Return the hash of the rows that the scripts have changed, by the key under which members compare it."""
+        self._writer  # noqa: B018  (runs the scripts of a new cluster)
+        return {self._digest_key: self._hash_of_scripts}
 
     @cached_property
     def scratch_dir(self) -> str:
@@ -64,7 +81,7 @@ class Tables(SqliteStateMachine):
         super().restore(data)
         try:
             self._follow_cluster_version()
-            apply_schema(self._writer, self.owner, self.schema)
+            self._hash_of_scripts = apply_schema(self._writer, self.owner, self.schema)
             self._writer.fix_schema(self.owner)
         except BaseException:
             retire(self)
@@ -158,6 +175,11 @@ def replicated_error(failure: Failure) -> sqlite3.Error:
 @dump_rows.register
 def _dump_rows(tables: Tables) -> bytes:
     return tables.dump()
+
+
+@script_hashes.register
+def _script_hashes(tables: Tables) -> Mapping[str, int]:
+    return tables.script_hashes()
 
 
 @repeat_transaction.register

@@ -3,6 +3,10 @@
 The table `octopii_schema` has the number and the text of each script that has run. The others run when a snapshot is
 restored, or when a new cluster first uses its database. So a script has no place in the log, and members run it at
 different times. That is why it may use neither the date nor random numbers.
+
+For the same reason, no digest of commands covers the rows that a script changes. They differ if members restart with a
+new script one by one, with neither a switch nor a pause. So the table also keeps a hash of these rows, which the
+members compare as they compare a migrated field.
 """
 
 from collections.abc import Sequence
@@ -15,9 +19,16 @@ from octopii.sql.messages import Failure, Row, Statement, Value
 from octopii.sql.tables.writes import OpenWrites
 from octopii.sql.tokens import first_word, split_statements, tokens, unquote
 
-_CREATE_SCRIPTS: Final = "CREATE TABLE IF NOT EXISTS octopii_schema (number INTEGER PRIMARY KEY, script TEXT NOT NULL)"
+_CREATE_SCRIPTS: Final = (
+    "CREATE TABLE IF NOT EXISTS octopii_schema "
+    "(number INTEGER PRIMARY KEY, script TEXT NOT NULL, rows_hash INTEGER NOT NULL)"
+)
 _READ_SCRIPTS: Final = "SELECT script FROM octopii_schema ORDER BY number"
-_ADD_SCRIPT: Final = "INSERT INTO octopii_schema VALUES (?, ?)"
+_ADD_SCRIPT: Final = "INSERT INTO octopii_schema VALUES (?, ?, ?)"
+_READ_HASHES: Final = "SELECT rows_hash FROM octopii_schema"
+
+_HASH_MASK: Final = (1 << 63) - 1
+"""SQLite's integers have a sign."""
 
 _FOREIGN_KEYS: Final = """
     SELECT DISTINCT child.name, reference."table", parent.name IS NOT NULL
@@ -36,8 +47,11 @@ class _ScriptError(Exception):
     """A script cannot run. The text says why."""
 
 
-def apply_schema(database: Database, owner: str, schema: Sequence[str]) -> None:
-    """Run the scripts that the database of the class `owner` lacks. Raises `ValueError`, and `OSError` for a fault."""
+def apply_schema(database: Database, owner: str, schema: Sequence[str]) -> int:
+    """Run the scripts that the database of the class `owner` lacks. Raises `ValueError`, and `OSError` for a fault.
+
+    Return a hash of the rows that all scripts have changed, now or earlier.
+    """
     writes = OpenWrites(database, time=0.0, seed=0)
     _run(writes, _CREATE_SCRIPTS)
     applied = [str(script) for (script,) in _run(writes, _READ_SCRIPTS)]
@@ -48,6 +62,13 @@ def apply_schema(database: Database, owner: str, schema: Sequence[str]) -> None:
             _run_script(database, number, schema[number])
         except _ScriptError as error:
             raise ValueError(f"{owner}.schema[{number}] fails: {error}") from None
+    return _sum_of_hashes(database)
+
+
+def _sum_of_hashes(database: Database) -> int:
+    rows = _run(OpenWrites(database, time=0.0, seed=0), _READ_HASHES)
+    database.roll_back()
+    return sum(value for (value,) in rows if isinstance(value, int))
 
 
 def _require_unchanged(owner: str, schema: Sequence[str], applied: list[str]) -> None:
@@ -80,7 +101,8 @@ def _run_script(database: Database, number: int, script: str) -> None:
         raise _ScriptError("a script has no clock and no random numbers: write a constant, or set them in a command")
     if drops_table:
         _check_foreign_keys(writes)
-    _run(writes, _ADD_SCRIPT, number, script)
+    assert database.row_changes is not None
+    _run(writes, _ADD_SCRIPT, number, script, database.row_changes.total & _HASH_MASK)
     _commit(database)
 
 
