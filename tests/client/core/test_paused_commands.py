@@ -48,6 +48,24 @@ def test_client_repeats_only_its_oldest_command():
     assert {request.batch.commands[0] for request in proposals(model)[len(COMMANDS) :]} == {COMMANDS[0]}
 
 
+def test_short_pause_delays_a_command_for_little_longer_than_it_lasts():
+    """The switch of a deploy is often that short. The time is that of the model."""
+    model = PausedCluster()
+    model.protocol.propose(COMMANDS[:1], deadline=30.0)
+    model.run(0.08)
+    model.failures.clear()
+    model.run(0.11)
+    assert model.applied == COMMANDS[:1]
+
+
+def test_long_pause_gets_five_probes_a_second():
+    """So that many waiting clients put little load on the leader."""
+    model, _ = paused()
+    before = len(proposals(model))
+    model.run(model.now + 10.0)
+    assert len(proposals(model)) - before == pytest.approx(50, abs=1)
+
+
 @pytest.mark.parametrize("refusals", range(4))
 def test_commands_keep_their_order_whenever_the_pause_ends(refusals):
     """It ends after this many further requests."""

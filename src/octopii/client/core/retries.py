@@ -74,9 +74,6 @@ from octopii.wire.requests import (
     FailureKind,
 )
 
-PAUSE_RETRY_SECONDS = 0.2
-"""Seconds between two probes while the cluster has paused commands."""
-
 _REFUSED_KINDS = frozenset(
     {
         FailureKind.NO_CLUSTER,
@@ -140,7 +137,7 @@ class RetryPolicy:
     def probe_pause(self, now: float) -> None:
         """Send the oldest paused command again, unless the last probe has had no reply yet."""
         paused = self._calls.paused
-        paused.until = now + PAUSE_RETRY_SECONDS
+        paused.until = paused.next_probe_time(now)
         if paused.probe is None:
             self._send_probe(paused)
         for call in [call for call in paused.calls if any(map(is_cancelled, call.waiters or ()))]:
@@ -233,9 +230,7 @@ class RetryPolicy:
             self._inflight.endpoints.on_refusal(now, try_other_node=False)
             self._retry_refused(batch, failure)  # its next try acknowledges more results, which frees cache space
         elif kind is FailureKind.OVERLOADED and failure.detail == PAUSED:
-            self._calls.paused.hold(
-                batch, failure, until=now + PAUSE_RETRY_SECONDS, is_waiting=self._calls.by_id.__contains__
-            )
+            self._calls.paused.hold(batch, failure, now=now, is_waiting=self._calls.by_id.__contains__)
         elif batch.uncertain and kind is FailureKind.OVERLOADED and failure.detail == TIMEOUT:
             text = "timed out, because the cluster is overloaded; an earlier try of the call may have been applied"
             self._fail_callers(batch, Failure(request_id=0, kind=FailureKind.CALL_TIMEOUT, text=text))

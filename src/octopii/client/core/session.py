@@ -288,6 +288,14 @@ class PendingBatch(PendingSend):
         return headers
 
 
+MIN_PROBE_SECONDS = 0.02
+MAX_PROBE_SECONDS = 0.2
+"""The bounds of the time between two probes while the cluster has paused commands."""
+
+PROBE_SHARE = 0.25
+"""Within those bounds, a client waits for this share of the time that the pause has lasted."""
+
+
 class PausedCommands:
     """The commands that wait for the end of a pause, apart from the queue, so that calls of the store can pass them.
 
@@ -305,10 +313,18 @@ class PausedCommands:
         self.until: float = math.inf
         """The time of the next probe; infinite without a pause."""
         self._failure: Failure | None = None
+        self._began = math.inf
 
-    def hold(self, batch: PendingBatch, failure: Failure, *, until: float, is_waiting: Callable[[int], bool]) -> None:
+    def next_probe_time(self, now: float) -> float:
+        """Probe often at first, because the switch of a deploy can be over in a tenth of a second."""
+        delay = PROBE_SHARE * (now - self._began)
+        return now + min(max(delay, MIN_PROBE_SECONDS), MAX_PROBE_SECONDS)
+
+    def hold(self, batch: PendingBatch, failure: Failure, *, now: float, is_waiting: Callable[[int], bool]) -> None:
         """Keep a batch that was refused because of the pause."""
-        self.until, self._failure = min(self.until, until), failure
+        self._began = min(self._began, now)
+        self.until = min(self.until, self.next_probe_time(now))
+        self._failure = failure
         self.probe = None  # any refusal shows that the pause goes on
         if batch.uncertain:
             self.batches.append(batch)
