@@ -32,6 +32,7 @@ FILES = {
     "reports.py": program("docs/jobs.md", "def nightly_report"),
     "stocktaking.py": next(text for text in blocks("docs/application-tests.md", "py") if "class Stocktaking" in text),
     "composite/shop.py": program("docs/guide.md", "class Items").partition("with tempfile")[0],
+    "tables/shop.py": blocks("docs/tables.md", "python")[0],
     "test_node.py": "import octopii\ndef test_it_is_empty(): assert octopii.BlockingClient().kv.get('a') is None",
     "orders.py": program("docs/walrus.md", "except CorruptLogError"),
 }
@@ -48,6 +49,7 @@ BEFORE = {
     "octopii job cancel": NODE,
     "octopii snapshot create": NODE,
     "octopii dev --state-machine theatre": "cp ../theatre.py .",
+    "octopii dev --state-machine shop": "cd tables",
     "octopii propose $'SUBMIT": f"{NODE} --state-machine octopii.machines:TaskQueueStateMachine",
     "octopii call shop:Items": f"cd composite\n{NODE} --state-machine shop:Shop --bind 127.0.0.1:5002\n"
     "export OCTOPII_CLUSTER=127.0.0.1:5002",
