@@ -433,15 +433,30 @@ def test_init_that_registers_only_once_registers_the_instance_that_is_returned()
     assert registry["orders"]() == 1
 
 
-def test_init_that_registers_each_instance_registers_the_returned_one_last():
-    """Both instances are then in use."""
+def test_init_that_registers_only_once_may_also_list_every_instance():
+    """As with `atexit.register`. Release 1.7 returns the registered instance too."""
+    registry = {}
     instances = []
 
     class Shop(Replicated):
         def __init__(self):
+            registry.setdefault("shop", self)
             instances.append(self)
 
-    assert Shop() is instances[-1]
+    assert Shop() is registry["shop"]
+
+
+def test_init_that_leaves_a_cycle_of_garbage_registers_the_instance_that_is_returned():
+    """The cycle must not count as a registration of the first instance."""
+    registry = {}
+
+    class Shop(Replicated):
+        def __init__(self):
+            registry["shop"] = self
+            cycle = [self]
+            cycle.append(cycle)
+
+    assert Shop() is registry["shop"]
 
 
 def settings_with_new_class(cluster_version):
