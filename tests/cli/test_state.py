@@ -12,7 +12,7 @@ import msgspec
 import pydantic
 import pytest
 
-from octopii import BlockingNode, TypedStateMachine, command
+from octopii import BlockingNode, TypedStateMachine, command, sql
 from octopii.cli.json_values import json_from_value
 from octopii.machines import CompositeStateMachine, KvStateMachine, ShardedStateMachine
 from tests.cli.processes import invoke, one_line
@@ -69,6 +69,19 @@ class Whole(CompositeStateMachine):
 
 def strict(text):
     return json.loads(text, parse_constant=pytest.fail)
+
+
+class Sales(sql.ReplicatedWithTables):
+    schema = ("CREATE TABLE sale (cents)",)
+    total: int = 0
+
+
+def test_a_class_with_tables_shows_its_fields_and_says_where_the_rows_are(tmp_path):
+    """Its user has created no part, so the warning names none."""
+    with BlockingNode(config_for(tmp_path), Sales()) as node:
+        ran = invoke("state", "--cluster", node.address, "--state-machine", f"{__name__}:Sales")
+    assert strict(ran.stdout) == {"total": 0}
+    assert b"read them with octopii sql" in ran.stderr
 
 
 def test_a_composite_is_shown_by_part(tmp_path):

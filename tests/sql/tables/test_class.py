@@ -14,6 +14,7 @@ from octopii.machine_api.outbox import run_with_outbox
 from octopii.machines import CompositeStateMachine
 from octopii.state_machine import ClockDriver, SnapshotChunks
 from octopii.testing import ManualClock, NotDeterministic, check_determinism, migrate_state
+from octopii.typed.parts import TABLES, dump_rows, fields_and_tables
 from tests.documents import blocks
 from tests.sql.member import Member
 from tests.sql.tables.ledger import Ledger, filled, saved, variant
@@ -284,6 +285,17 @@ def test_check_of_determinism_ignores_where_rows_lie_in_the_file(prefix):
     factory = functools.partial(CompositeStateMachine, {"blobs": Blobs}) if prefix else Blobs
     commands = [prefix + Blobs.put.encode(key, size) for key, size in [(1, 20_000), (2, 9000), (1, 10), (3, 9000)]]
     check_determinism(factory, commands, queries=[], other_processes=False)
+
+
+@pytest.mark.parametrize(("one", "other"), [("a", b"a"), (b"a\0b", b"a\0c"), (1, 1.5), (b"\xff", b"\xfe")])
+def test_dump_of_the_rows_tells_similar_values_apart(one, other):
+    """`check_determinism` and the simulator compare states by it."""
+    dumps = []
+    for value in (one, other):
+        ledger = Ledger()
+        ledger.db.execute("INSERT INTO entry (value) VALUES (?)", (value,))
+        dumps.append(dump_rows(fields_and_tables(ledger)[TABLES]))
+    assert dumps[0] != dumps[1]
 
 
 class Unsteady(Ledger):

@@ -25,6 +25,10 @@ def _rows(connection: apsw.Connection, table: str, *, has_ids: bool) -> list[byt
     columns = [quote(name) for (name,) in connection.execute(_STORED_COLUMNS, (table,))]
     if has_ids:
         columns.append("_rowid_")
-    # A text need not be valid UTF-8.
-    values = ", ".join(f"iif(typeof({each}) = 'text', CAST({each} AS BLOB), {each})" for each in columns)
+    # A text need not be valid UTF-8, so it becomes a blob. The appended letter tells it from a real blob.
+    values = ", ".join(
+        f"CASE typeof({each}) WHEN 'text' THEN CAST({each} || 't' AS BLOB) "
+        f"WHEN 'blob' THEN CAST({each} || 'b' AS BLOB) ELSE {each} END"
+        for each in columns
+    )
     return sorted(map(msgspec.msgpack.encode, connection.execute(f"SELECT {values} FROM {quote(table)}")))

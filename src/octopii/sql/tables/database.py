@@ -10,6 +10,7 @@ from typing import ClassVar, Final
 
 import apsw
 import msgspec
+from xxhash import xxh3_64_hexdigest
 
 from octopii.machine_api.background import BackgroundQuery, finish_query
 from octopii.sql.engine.database import Database
@@ -20,6 +21,7 @@ from octopii.sql.messages import Failure, LongStatement, NeedsWrite, Result, Sta
 from octopii.sql.state_machine import SqliteStateMachine
 from octopii.sql.tables.schema import apply_schema
 from octopii.sql.tables.writes import OpenWrites
+from octopii.sql.tokens import tokens
 from octopii.state_machine import Clock, environment_of
 from octopii.typed.local_errors import SQLITE_RESULT_CODES
 from octopii.typed.parts import dump_rows, repeat_transaction, retire, script_hashes
@@ -44,10 +46,14 @@ class Tables(SqliteStateMachine):
 
     _hash_of_scripts: int = 0
 
-    @property
+    @cached_property
     def _digest_key(self) -> str:
-        """Members with different numbers of scripts have nothing to compare yet."""
-        return f"octopii_schema/{len(self.schema)}"
+        """The name under which members compare the rows that their scripts have changed.
+
+        As the key of a field has its type, this one has the scripts. So only members with the same ones compare.
+        """
+        scripts = [list(tokens(script)) for script in self.schema]
+        return f"octopii_schema/{xxh3_64_hexdigest(ascii(scripts).encode())}"
 
     def use_clock(self, clock: Clock) -> None:
         """Use `clock`, and let the members compare what the scripts have changed."""
