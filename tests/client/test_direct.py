@@ -242,13 +242,26 @@ def test_no_connection_is_opened_that_does_not_fit(
 ) -> None:
     """All queries take the ordinary way."""
     if reason == "gevent":
-        monkeypatch.setitem(sys.modules, "gevent.monkey", Mock(is_module_patched=lambda _name: False))
+        patched = Mock(is_module_patched=lambda name: name == "socket")
+        patched.get_original = lambda module, name: getattr(sys.modules[module], name)
+        monkeypatch.setitem(sys.modules, "gevent.monkey", patched)
     else:
         name = {"older node": "SPARE_CONNECTIONS_VERSION", "short timeout": "MIN_TIMEOUT_SECONDS"}.get(reason)
         monkeypatch.setattr(direct, name or "MAX_QUERY_BYTES", 1000 if name else 5)
     with BlockingClient(cluster.addresses[1], timeout=TIMEOUT) as client:
         warm_up(client)
         assert not has_spare(client)
+
+
+def test_a_connection_is_opened_if_gevent_is_only_imported(
+    cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Sentry imports it wherever it is installed."""
+    monkeypatch.setitem(sys.modules, "gevent.monkey", Mock(is_module_patched=lambda _name: False))
+    limits = ClientLimits(request_timeout=TIMEOUT, connection=ConnectionSettings(silence_timeout=TIMEOUT))
+    with BlockingClient(cluster.addresses[1], timeout=TIMEOUT, limits=limits) as client:
+        warm_up(client)
+        assert has_spare(client)
 
 
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")

@@ -12,6 +12,12 @@ def uses_gevent() -> bool:
     return monkey is not None and bool(monkey.is_module_patched("threading"))
 
 
+def has_greenlets() -> bool:
+    """Whether gevent has replaced threads or sockets. Some libraries only import it, which changes nothing."""
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey is not None and any(map(monkey.is_module_patched, ("threading", "socket")))
+
+
 def unpatched(module: str, name: str) -> Any:
     """Return a function of an imported module as it was before gevent's patches."""
     monkey = sys.modules.get("gevent.monkey")
