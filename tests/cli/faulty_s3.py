@@ -21,6 +21,7 @@ class FaultyS3(ThreadingHTTPServer):
         self.objects, self.parts, self.requests = {}, {}, []
         self.fault = lambda method, key: None
         self.upload_seconds, self.max_reply_bytes = 0.0, None
+        self.needs_checksum = False  # as a bucket with Amazon's Object Lock does
 
     def handle_error(self, *_):
         """A client that has given up is no error."""
@@ -53,6 +54,8 @@ class _Handler(BaseHTTPRequestHandler):
         start = int(re.sub(r"\D", "", self.headers.get("Range", "0")))
         server.requests.append((self.command, key, start))
         fault, status, headers, reply = server.fault(self.command, key), 200, {}, b""
+        if server.needs_checksum and self.command == "PUT" and "x-amz-checksum-sha256" not in self.headers:
+            fault = 400
         if fault == "drop":
             return
         if isinstance(fault, int):

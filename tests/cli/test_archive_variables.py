@@ -5,6 +5,7 @@ import os
 
 import pytest
 
+from octopii.backup import bucket
 from octopii.backup.stores import open_store
 from tests.cli.faulty_s3 import URL, faulty_s3
 
@@ -36,6 +37,30 @@ def test_an_upload_goes_through_the_proxy_of_its_cloud(servers, monkeypatch, sch
     monkeypatch.setenv(f"{cloud}_PROXY_URL", url_of(proxy))
     open_store(f"{scheme}://bucket/shop").write("file", [b"data"], 4)
     assert (store.requests, list(proxy.objects.values())) == ([], [b"data"])
+
+
+@pytest.mark.parametrize(("scheme", "cloud"), [("az", "AZURE"), ("gs", "GOOGLE")])
+def test_an_address_without_tls_gets_an_error_with_the_variable_of_its_cloud(servers, monkeypatch, scheme, cloud):
+    """With that variable, the upload arrives."""
+    store, _ = servers
+    with pytest.raises(OSError, match=f"{cloud}_ALLOW_HTTP=true") as raised:
+        open_store(f"{scheme}://bucket/shop").write("file", [b"data"], 4)
+    assert "AWS" not in str(raised.value)
+    monkeypatch.setenv(f"{cloud}_ALLOW_HTTP", "true")
+    open_store(f"{scheme}://bucket/shop").write("file", [b"data"], 4)
+    assert list(store.objects.values()) == [b"data"]
+
+
+@pytest.mark.parametrize("size", [4, bucket.PART_BYTES + 1], ids=["whole", "in parts"])
+def test_an_upload_has_the_checksum_that_object_lock_needs_with_the_variable_of_the_manual(servers, monkeypatch, size):
+    """Without the variable, such a bucket refuses it."""
+    store, _ = servers
+    store.needs_checksum = True
+    with pytest.raises(OSError, match="Status400"):
+        open_store(URL).write("file", [bytes(size)], size)
+    monkeypatch.setenv("AWS_CHECKSUM_ALGORITHM", "sha256")
+    open_store(URL).write("file", [bytes(size)], size)
+    assert store.objects == {"shop/file": bytes(size)}
 
 
 @pytest.mark.parametrize(

@@ -52,7 +52,11 @@ CHUNK_BYTES = 64 << 10
 MAX_ERROR_CHARACTERS = 400
 
 _ENDPOINTS = ("AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT")
-_ADDRESS_REMEDY = "check the credentials and the address, such as AWS_ENDPOINT_URL with its http:// or https://"
+_ADDRESS_REMEDIES: Final = {
+    "s3": "check the credentials and the address, such as AWS_ENDPOINT_URL with its http:// or https://",
+    "gs": "check the credentials and the address, which needs GOOGLE_ALLOW_HTTP=true if it begins with http://",
+    "az": "check the credentials and the address, which needs AZURE_ALLOW_HTTP=true if it begins with http://",
+}
 _SIGNING_VARIABLES = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_REGION")
 _BUSY_STATUS_PREFIXES = ("408", "429", "5")
 
@@ -178,7 +182,8 @@ class BucketStore:
             elif may_pass and not self._has_replied:
                 was_dropped = re.findall(r"kind: (\w+)", str(error))[:1] in (["Request"], ["Interrupted"])
                 may_pass = was_dropped and time.monotonic() < self._reply_due
-                text = f"it has never replied ({text}); {_ADDRESS_REMEDY}"
+                remedy = _ADDRESS_REMEDIES[self.location.partition(":")[0]]
+                text = f"it has never replied ({text}); {remedy}"
             raise (Outage if may_pass else OSError)(text) from None
         self._has_replied = True
 

@@ -231,7 +231,7 @@ class Archiver:
         found |= {key: f"{archive} {text}" for key, (text, end) in self._events.items() if self._node.clock.now < end}
         if self._uploader is not None and self._to.pruning.error:
             found["archive-pruning"] = (
-                f"{archive} keeps its old files: {self._to.pruning.error}; permit the nodes to delete them, or raise "
-                "archive_retention"
+                f"{archive} keeps its old files: {self._to.pruning.error}; the leader tries again; if the store has "
+                "refused, permit the nodes to delete them, or raise archive_retention"
             )
         return found
