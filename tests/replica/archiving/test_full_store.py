@@ -2,6 +2,7 @@
 
 import random
 
+import msgspec
 import pytest
 
 from octopii.replica.archiving import archiver, layout, uploader
@@ -39,19 +40,28 @@ def restart(archived):
     node.start()
 
 
-@pytest.mark.slow_variants
-@pytest.mark.parametrize("restarts", [False, True])
-def test_a_full_store_with_a_gap_is_pruned_and_the_uploads_continue(restarts):
-    """A leader that has restarted cannot compare the archive with its log."""
+def test_a_full_store_with_a_gap_is_pruned_and_the_uploads_continue():
+    """That needs no operator."""
     archived = Archived(members=1, **SETTINGS)
     add_generations(archived, 4)
     outgrow(archived, archived.store.size)
-    if restarts:
-        restart(archived)
     outlast_retention(archived)
     catch_up(archived.cluster)
     assert archived.restored() == archived.names
     assert list(archived.warnings) == ["archive-gap"]
+
+
+@pytest.mark.slow
+def test_a_lower_retention_and_a_restart_make_space_in_a_full_store():
+    """The manual advises that. The node can no longer compare the archive with its log."""
+    archived = Archived(members=1, **SETTINGS | {"archive_retention": 86_400.0})
+    add_generations(archived, 4)
+    outgrow(archived, archived.store.size)
+    node = archived.cluster.leader
+    node.config = msgspec.structs.replace(node.config, archive_retention=1.0)
+    restart(archived)
+    catch_up(archived.cluster)
+    assert archived.restored() == archived.names
 
 
 @pytest.mark.slow
