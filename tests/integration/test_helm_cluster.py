@@ -12,6 +12,7 @@ from octopii.cli.exit_codes import EXIT_USAGE
 from tests.documents import blocks
 from tests.integration.kubernetes.cert_manager import Issuer
 from tests.integration.kubernetes.cluster import Cluster, running_cluster
+from tests.integration.kubernetes.container import MISSING_TAG
 from tests.integration.kubernetes.control_plane import ApiError, wait_for
 
 pytestmark = pytest.mark.integration
@@ -123,6 +124,29 @@ def lose_volume(cluster: Cluster, ordinal: int) -> None:
     assert cluster.node(ordinal).is_ready
 
 
+def recreate_stateful_set(cluster: Cluster, values: dict[str, Any]) -> None:
+    """Do what the manual says for a release without a ready pod."""
+    (block,) = [block for block in blocks("docs/kubernetes.md", "sh") if "kubectl delete statefulset" in block]
+    delete, upgrade = block.splitlines()
+    assert upgrade == "helm upgrade octopii deploy/helm -f values.yaml"
+    cluster.plane.run_script(delete)
+    cluster.upgrade(values)
+
+
+def upgrade_without_ready_pods(cluster: Cluster, values: dict[str, Any]) -> None:
+    """Upgrade a release whose pods cannot start. Only the last pod gets the values."""
+    wait_for(lambda: cluster.plane.request("GET", "statefulsets/octopii")["status"]["replicas"] == 3, "the pods")
+    old = cluster.kubelet.pods
+    cluster.upgrade(values)
+
+    def started() -> list[str]:
+        return [pod.name for pod in cluster.kubelet.pods if pod.has_started and pod not in old]
+
+    wait_for(lambda: "octopii-2" in started(), "the last pod")
+    status = cluster.plane.request("GET", "statefulsets/octopii")["status"]
+    assert (status["updatedReplicas"], status.get("readyReplicas", 0)) == (1, 0)
+
+
 def test_no_write_is_lost_in_the_life_of_a_release(cluster: Cluster) -> None:
     """With certificates as cert-manager writes them, no call fails or is lost, and each step is one Helm command."""
     tls = {"issuerRef": {"name": "company-ca"}, "clients": {"shop.example.com": "write"}}
@@ -176,6 +200,24 @@ def test_a_rollback_ends_a_rollout_that_has_stopped(cluster: Cluster) -> None:
         assert_runs(cluster, "first")
     assert cluster.node(0) is oldest
     assert_have_writes(cluster, 3, acknowledged(cluster))
+
+
+def test_a_release_without_a_ready_pod_is_repaired(cluster: Cluster) -> None:
+    """The new release has a wrong image tag. Later, when it has data, its pods fit on no host."""
+    values = VALUES | {"tls": {"enabled": False}}
+    cluster.upgrade(values | {"image": {"repository": "ledger", "tag": MISSING_TAG}})
+    upgrade_without_ready_pods(cluster, values)
+    recreate_stateful_set(cluster, values)
+    start_writer(cluster, None)
+    settle(cluster, 3)
+    count = acknowledged(cluster)
+    cluster.plane.run_script("kubectl delete pod writer")
+
+    recreate_stateful_set(cluster, values | {"resources": {"requests": {"cpu": "100"}}})
+    upgrade_without_ready_pods(cluster, values)
+    recreate_stateful_set(cluster, values)
+    cluster.wait_for_rollout()
+    assert_have_writes(cluster, 3, count)
 
 
 def test_a_backup_becomes_a_new_release(cluster: Cluster) -> None:

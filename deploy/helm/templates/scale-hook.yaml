@@ -2,8 +2,8 @@
 Changes the members before Helm changes the number of pods. Otherwise stopped pods would still count for the quorum.
 
 The Job decides when it runs, not when it is rendered: a rollback runs the hooks of an earlier revision, and tools that
-render the chart themselves also run them before the installation. Unless the list changes it calls no node, so an upgrade
-can repair a cluster that is down.
+render the chart themselves also run them before the installation. Unless the list changes it calls no node, so it does
+not fail the upgrade of a cluster that is down.
 */ -}}
 {{- $name := include "octopii.fullname" . -}}
 {{- $values := merge (pick .Values "nodeSelector" "tolerations") .Values.scaleHook -}}

@@ -22,12 +22,14 @@ from tests.integration.software import require
 
 IMAGE = Path(__file__).resolve().parent / "image"
 SOURCE = Path(octopii.__file__).resolve().parent.parent
+MISSING_TAG = "missing"
+"""The registry has an image for every other tag."""
 WORKING_DIRECTORY = "/var/lib/octopii"
 _SYSTEM = ("/usr", "/bin", "/sbin", "/lib", "/lib64", "/etc/ld.so.cache", "/etc/alternatives")
 
 
 class NotYetError(Exception):
-    """The pod needs an object that does not exist. A kubelet waits for it."""
+    """The pod needs an object or an image that does not exist. A kubelet waits for it."""
 
 
 class Container:
@@ -107,6 +109,8 @@ class Container:
 
     def start(self, output: IO[bytes] | int, command: list[str] | None = None) -> "subprocess.Popen[bytes]":
         """Run the container's command, or another one as `kubectl exec` does. Raises `NotYetError`."""
+        if self.spec["image"].endswith(f":{MISSING_TAG}"):
+            raise NotYetError(self.spec["image"])
         self._volumes = self._volumes or {volume["name"]: self._mount(volume) for volume in self._pod["volumes"]}
         environment = self._environment()
         if command is None:
