@@ -304,11 +304,36 @@ def warned(addresses: list[str] | None = None, nodes: int = 3) -> tuple[Observer
     return observer, warnings
 
 
-def end_last(observer: Observer, kind: FailureKind) -> None:
+def end_last(observer: Observer, kind: FailureKind, detail: str = "") -> None:
     """The node that got the last subscription ends it."""
     address, request = observer.subscribed[-1]
-    failure = Failure(request_id=request.request_id, kind=kind, text="the reason")
+    failure = Failure(request_id=request.request_id, kind=kind, text="the reason", detail=detail)
     observer.model.reply(address, SubscriptionEnded(request.request_id, failure))
+
+
+def test_a_client_with_too_many_subscriptions_warns_once_and_tries_other_nodes() -> None:
+    """The subscription gets its results there. Signs of life in between do not repeat the warning."""
+    observer, warnings = warned()
+    for result in (b"2", b"3", b"4"):
+        end_last(observer, FailureKind.OVERLOADED, "max_subscriptions")
+        observer.run(0.3)
+        observer.push(result)
+        assert observer.outcome == [result]
+        observer.model.reply(observer.subscribed[-1][0], SubscriptionsAlive())
+        observer.next()
+    (warning,) = warnings
+    assert "the reason" in warning
+    assert "observe it once" in warning
+    assert len({address for address, _ in observer.subscribed}) > 1
+
+
+def test_a_refusal_for_another_limit_does_not_advise_fewer_observers() -> None:
+    """That of the size of queries has its own remedy."""
+    served, warnings = warned()
+    refused = Observer(served.model)
+    end_last(refused, FailureKind.OVERLOADED, "max_pending_bytes")
+    refused.run(0.3)
+    assert warnings == []
 
 
 def test_a_node_that_freezes_after_the_first_result_is_left() -> None:

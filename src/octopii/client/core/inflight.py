@@ -21,7 +21,13 @@ from octopii.client.core.endpoints import MAX_DISCOVERED_ADDRESSES, ConnectionAc
 from octopii.client.core.limits import ConnectionSettings
 from octopii.client.core.pins import Pin, PinnedQuery
 from octopii.client.core.session import PendingBatch, PendingSend, too_large, too_new
-from octopii.client.core.subscriptions import ACKNOWLEDGE_BYTES, OutageWarning, PendingSubscription, PendingWatch
+from octopii.client.core.subscriptions import (
+    ACKNOWLEDGE_BYTES,
+    LimitWarning,
+    OutageWarning,
+    PendingSubscription,
+    PendingWatch,
+)
 from octopii.errors import RefusedError
 from octopii.typed.call_marks import plain_calls
 from octopii.version import CALLER_CHECKS_VERSION
@@ -112,6 +118,7 @@ class InflightRequests:
         """Whether any node has throttled commands of this client."""
         self.throttled_until: float = -math.inf
         self._outage = OutageWarning(warn)
+        self._limit = LimitWarning(warn)
         self._pins: WeakSet[Pin] = WeakSet()  # those whose connection is open
         self._next_request = 1
         self._silent_since: dict[str, float] = {}
@@ -354,6 +361,7 @@ class InflightRequests:
         else:
             self.subscriptions.pop(request_id, None)
             pending.request_id = 0
+            self._limit.on_ended(reply.failure)
             if pending.has_begun:
                 self._outage.on_ended(reply.failure, now)
         return pending

@@ -15,7 +15,15 @@ from octopii.client.core.session import PendingCall, PendingSend
 from octopii.store.messages import Change, WatchedChanges, decode_watched
 from octopii.wire.entries import CommandResult
 from octopii.wire.failures import NOT_APPLIED_KINDS
-from octopii.wire.requests import Failure, FailureKind, Reply, Request, SubscriptionEnded, result_size
+from octopii.wire.requests import (
+    SUBSCRIPTIONS_FULL,
+    Failure,
+    FailureKind,
+    Reply,
+    Request,
+    SubscriptionEnded,
+    result_size,
+)
 from octopii.wire.subscriptions import WINDOW_BYTES, Event, Observe, SubscriptionsAlive, Watch
 
 ACKNOWLEDGE_BYTES: Final = WINDOW_BYTES // 2
@@ -211,3 +219,26 @@ class OutageWarning:
             self.on_outage(f"{address} lags {alive.age:.0f} s behind the cluster")
         else:
             self._refused_since, self._has_warned = math.inf, False
+
+
+class LimitWarning:
+    """Warns once in a client's life when a node has no room for one of its subscriptions.
+
+    The client then tries other nodes, so its callers may never get an error. A node that serves the other subscriptions
+    meanwhile says nothing about the refused ones, which is why nothing resets this warning.
+    """
+
+    def __init__(self, warn: Callable[[str], None] | None) -> None:
+        self._warn = warn
+        self._has_warned = False
+
+    def on_ended(self, failure: Failure) -> None:
+        """A node has ended or refused a subscription."""
+        is_full = failure.kind is FailureKind.OVERLOADED and failure.detail == SUBSCRIPTIONS_FULL
+        if is_full and self._warn is not None and not self._has_warned:
+            self._has_warned = True
+            self._warn(
+                f"a node has no room for a subscription: {failure.text}. Until one has room for all, this client goes "
+                "from node to node, which costs CPU and delays calls. If many tasks observe the same query "
+                "in this process, observe it once and pass the result on; otherwise, use more clients"
+            )

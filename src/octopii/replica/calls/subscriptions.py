@@ -32,7 +32,7 @@ from octopii.replica.core.apply_pipeline import ApplyPipeline
 from octopii.replica.core.local_node import REPLY_MARGIN, LocalNode
 from octopii.replica.core.peer_health import PeerHealthTable
 from octopii.store.messages import query_subject
-from octopii.wire.requests import Failure, FailureKind, SubscriptionEnded
+from octopii.wire.requests import SUBSCRIPTIONS_FULL, Failure, FailureKind, SubscriptionEnded
 from octopii.wire.subscriptions import (
     ALIVE_SECONDS,
     MemberAddresses,
@@ -197,7 +197,7 @@ class Subscriptions:
         if of_client >= client_maximum or count >= maximum:
             text = f"node {node.config.node_id} has {count} {what}, {of_client} of them of this client"
             limits = f"the limits are {maximum} and {client_maximum}"
-            return Overloaded(f"{text}; {limits}", limit="max_subscriptions")
+            return Overloaded(f"{text}; {limits}", limit=SUBSCRIPTIONS_FULL)
         return None
 
     def on_client_disconnected(self, origin: Origin) -> None:
