@@ -6,6 +6,7 @@ import pytest
 
 from octopii import TypedStateMachine, command, migrates, query
 from octopii.machines import IncrementalStateMachine, KvStateMachine
+from octopii.replica.deploy.naming import UNNAMED_ELECTIONS
 from octopii.replica.deploy.switch import HOLD_SECONDS
 from octopii.version import CLUSTER_VERSION
 from octopii.wire.requests import ChangeMembership, Done, MemberChange, MemberOperation, PauseRequest
@@ -344,6 +345,19 @@ def test_a_cluster_can_take_up_rolling_deploys_and_give_them_up():
     assert not roll(cluster, "b", kills=True)
     assert not roll(cluster, "b", rolling_deploys=False)
     assert (listed(cluster, 1), order(cluster, 1)) == (["a50"], "b1")
+
+
+def test_a_standby_that_loads_slowly_does_not_claim_that_the_log_names_no_program():
+    """The name is in the state that it has not loaded yet, and the advice to pause commands would stop the service."""
+    cluster = started()
+    node = cluster.followers[0]
+    node.stop()
+    loading = 2 * UNNAMED_ELECTIONS * node.config.election_timeout
+    node.slow_apply = loading
+    start(cluster, node.id, "b")
+    cluster.world.run(0.6 * loading)
+    assert not warnings(cluster, "program")
+    assert node.replica.core.pipeline.is_restoring
 
 
 def test_a_new_cluster_with_mixed_code_begins_with_the_program_of_the_majority():

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from octopii.base.advice import removal_advice
 from octopii.program import ProgramName, describe_package_differences
 from octopii.replica.calls.upgrades import ClusterUpgrades
+from octopii.replica.cluster.catch_up import CatchUp
 from octopii.replica.core.local_node import LocalNode
 from octopii.replica.deploy.decision import majority_program
 from octopii.replica.deploy.standby import Standby
@@ -54,8 +55,11 @@ def with_packages(reports: Reports, active: ProgramName, voters: frozenset[int],
 class Naming:
     """What this node knows about the name of the active program; see the module's docstring."""
 
-    def __init__(self, node: LocalNode, standby: Standby, upgrades: ClusterUpgrades, integrity: IntegrityGroup) -> None:
+    def __init__(
+        self, node: LocalNode, standby: Standby, upgrades: ClusterUpgrades, integrity: IntegrityGroup, catch_up: CatchUp
+    ) -> None:
         self._node, self._standby, self._upgrades, self._integrity = node, standby, upgrades, integrity
+        self._catch_up = catch_up
         self._asks: dict[int, bool] = {}  # whether a member had `rolling_deploys` when it last reported
         self._led_since = self._began = node.clock.now  # since when a complete cluster has had a leader
         self.is_awaited: bool = bool(node.config.rolling_deploys)
@@ -154,6 +158,8 @@ class Naming:
             return self._packages_warning(reports)
         if not node.leadership.leader or self.is_awaited:
             return ""
+        if not self._catch_up.is_done:
+            return ""  # the name may be in a snapshot or an entry that this node has not loaded yet
         is_late = node.clock.now > self._began + UNNAMED_ELECTIONS * node.config.election_timeout
         return self._unnamed_warning(reports) if is_late and not active else ""
 
