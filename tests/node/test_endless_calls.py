@@ -1,10 +1,12 @@
 """Queries and commands that do not return, on real nodes."""
 
 import asyncio
+import functools
 import math
 import threading
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -321,3 +323,25 @@ def test_a_long_restore_is_not_called_a_stuck_call(tmp_path, monkeypatch, caplog
         assert cluster.leader.call(Book.current) == 1
     assert "node 1 is still restoring a snapshot" in caplog.text
     assert "does not return" not in caplog.text
+    assert "restore_until_warned (" in caplog.text
+    assert "correct the code" not in caplog.text
+
+
+def test_a_long_restore_outside_the_user_s_code_names_no_place(tmp_path, monkeypatch, caplog) -> None:
+    """The user can do nothing about Octopii's own frames, and has nothing to correct."""
+    monkeypatch.setattr(apply_monitor, "MIN_STALL_SECONDS", 0.1)
+    restored = threading.Event()
+    with LocalCluster(Book, directory=tmp_path, nodes=1, election_timeout=0.05, heartbeat_interval=0.01) as cluster:
+        cluster.leader.force_snapshot()
+        cluster.kill(1)
+        # The restore waits in the standard library, so the stack has no frame of this test.
+        monkeypatch.setattr(Book, "restore", functools.partial(next, iter(restored.wait, None)))
+        with ThreadPoolExecutor() as pool:
+            restart = pool.submit(cluster.restart, 1)
+            try:
+                wait_until(lambda: "calls to this node wait" in caplog.text, "the node warns")
+            finally:
+                restored.set()
+            restart.result()
+    warning = next(message for message in caplog.messages if "calls to this node wait" in message)
+    assert warning.endswith("is still restoring a snapshot: calls to this node wait; a large state takes its time")
