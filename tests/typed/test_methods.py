@@ -1,5 +1,6 @@
 """Stable names and declared errors of typed state machines."""
 
+from datetime import datetime
 from typing import Any
 
 import msgspec
@@ -8,6 +9,8 @@ import pytest
 from octopii.errors import CommandError
 from octopii.typed import Method, TypedStateMachine, command, query
 from octopii.typed.calls.arguments import MAX_ARGUMENTS_BYTES
+from octopii.version import DATE_RANGE_VERSION
+from tests.replica.deploys import result, running
 
 
 class Part(msgspec.Struct):
@@ -334,3 +337,54 @@ def test_plain_arguments_are_encoded_like_all_others(hint: Any) -> None:
     method = command(echo)
     for value in 0, -(2**63), 2**64 - 1, 2**64, -0.0, float("nan"), "é", "\ud800", b"", bytearray(1), True, None:
         assert outcome(value) == outcome(value=value)
+
+
+class Calendar(TypedStateMachine):
+    @command
+    def plan(self, starts_at: datetime) -> None:
+        pass
+
+    @command
+    def note(self, entry: tuple[datetime, int | str]) -> None:
+        pass
+
+    @command
+    def explain(self, text: str) -> str:
+        try:
+            Calendar.plan.encode(datetime.fromisoformat(text))
+        except TypeError as error:
+            return str(error)
+        return ""
+
+
+@pytest.mark.parametrize("text", ["0001-01-01T00:00:00+02:00", "9999-12-31T23:59:59-02:00"])
+def test_a_date_at_the_edge_of_the_calendar_is_not_called_an_integer(text: str) -> None:
+    """Dates are sent in UTC, where these have the years 0 and 10000."""
+    with pytest.raises(TypeError, match=r"plan\(\): starts_at: .* in UTC, .* years 1 to 9999"):
+        Calendar.plan.encode(datetime.fromisoformat(text))
+
+
+def test_a_large_integer_beside_a_date_is_called_an_integer() -> None:
+    """The date is not at fault."""
+    with pytest.raises(TypeError, match="entry: an integer does not fit in 64 bits"):
+        Calendar.note.encode((datetime.fromisoformat("2030-01-01T00:00:00+02:00"), 1 << 64))
+
+
+def test_a_second_fault_behind_such_a_date_is_still_a_type_error() -> None:
+    """The search for the cause meets a string that UTF-8 cannot encode."""
+    with pytest.raises(TypeError, match="entry: date value out of range"):
+        Calendar.note.encode((datetime.fromisoformat("0001-01-01T00:00:00+02:00"), "\ud800"))
+
+
+@pytest.mark.parametrize(
+    ("version", "ending"),
+    [(DATE_RANGE_VERSION - 1, "starts_at: an integer does not fit in 64 bits"), (DATE_RANGE_VERSION, "1 to 9999")],
+)
+def test_the_error_for_such_a_date_changes_in_a_command_only_with_the_cluster_version(
+    version: int, ending: str
+) -> None:
+    """A command may return or store the text, so all members and each replay need the same one."""
+    cluster = running(Calendar, cluster_version=version)
+    assert Calendar.explain.decode(result(cluster, Calendar.explain.encode("0001-01-01T00:00:00+02:00"))).endswith(
+        ending
+    )
