@@ -13,6 +13,7 @@ from octopii import (
     OutcomeUnknown,
     Overloaded,
     ResultNotKept,
+    TooLarge,
 )
 
 from metering.meter import QuotaExceeded, UnknownTenant
@@ -33,7 +34,7 @@ def error_response(error: OctopiiError) -> JSONResponse:
     return JSONResponse({"detail": detail}, status, headers)
 
 
-def _describe(error: OctopiiError) -> tuple[int, str]:
+def _describe(error: OctopiiError) -> tuple[int, object]:
     match error:
         case UnknownTenant():
             return 404, str(error)
@@ -43,9 +44,13 @@ def _describe(error: OctopiiError) -> tuple[int, str]:
             return 410, "an earlier request with this Idempotency-Key was rejected"
         case ResultNotKept():
             return 410, "the request was applied, but its result is not available; do not repeat it"
-        # The next two cases are kinds of NotApplied, so they have to come before it.
+        # The next three cases are kinds of NotApplied, so they have to come before it.
         case IdempotencyKeyReused():
-            return 422, "this Idempotency-Key was used for a different request"
+            # FastAPI's OpenAPI document promises this form for every 422.
+            text = "this Idempotency-Key was used for a different request"
+            return 422, [{"loc": ["header", "idempotency-key"], "msg": text, "type": "key_reused"}]
+        case TooLarge():
+            return 413, "the request is too large; it has changed nothing"
         case MemoryFull() | DiskFull():
             return 507, "the service is full; this request has changed nothing"
         # This includes Overloaded. It has to come before OutcomeUnknown, because an OverloadTimeout is both.

@@ -59,7 +59,7 @@ async def handle_error(_request: Request, error: OctopiiError) -> Response:
 @app.exception_handler(RequestValidationError)
 async def handle_bad_input(_request: Request, error: RequestValidationError) -> Response:
     """Say what is wrong. FastAPI's own handler repeats the input, and fails if that is NaN."""
-    detail = "; ".join(f"{problem['loc'][-1]}: {problem['msg']}" for problem in error.errors())
+    detail = [{key: problem[key] for key in ("loc", "msg", "type")} for problem in error.errors()]
     return JSONResponse({"detail": detail}, 422)
 
 

@@ -10,6 +10,7 @@ from metering.responses import error_response
     ("error", "status", "retry_after"),
     [
         (octopii.ResultNotKept("private", was_rejected=False), 410, None),
+        (octopii.TooLarge("private", size=2, limit=1), 413, None),
         (octopii.ApplyFailed("private", exception="KeyError"), 500, None),
         (octopii.NoLeader("private"), 503, "1"),
         (octopii.ClusterHalted("private"), 503, None),

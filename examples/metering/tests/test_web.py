@@ -51,6 +51,17 @@ def test_a_mistake_of_the_caller_gets_its_status(web):
     assert report(web, "acme", 1, key=None) == 422
 
 
+@pytest.mark.parametrize(("units", "place"), [(-1, ["body", "units"]), (31, ["header", "idempotency-key"])])
+def test_a_422_has_the_form_that_the_openapi_document_promises(web, units, place):
+    assert report(web, "acme", 30, key="a") == 200
+    status, body = web("POST", "/tenants/acme/usage", {"units": units}, key="a")
+    _, document = web("GET", "/openapi.json")
+
+    (problem,) = body["detail"]
+    assert (status, problem["loc"]) == (422, place)
+    assert set(problem) == set(document["components"]["schemas"]["ValidationError"]["required"])
+
+
 def test_an_invoice_is_sent_at_the_end_of_a_month(web, cluster):
     with BlockingWorker(cluster.client, mail, schedule):
         _, usage = web("POST", "/tenants/acme/usage", {"units": 70}, key="a")
