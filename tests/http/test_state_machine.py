@@ -99,6 +99,18 @@ def test_methods_have_their_calls_and_failures(serve):
     assert counts(url) == {"add_many": (1, 0), "bid": (3, 2), "lot": (3, 1)}
 
 
+def test_rejections_are_counted_among_the_failures(serve):
+    """A `CommandError` of a command or query is both, and any other exception is only a failure."""
+    node, url = serve(Auction)
+    trade(node)
+    with pytest.raises(CommandError):
+        node.call(Auction.search, "lamp")
+    methods = get(url, "state-machine").json["methods"]
+    failed = {each["name"]: (each["failures"], each["rejections"]) for each in methods if each["failures"]}
+    assert failed == {"bid": (2, 1), "lot": (1, 0), "search": (1, 1)}
+    assert series(url, "failures")["command", "bid"] == 2
+
+
 def test_parts_are_counted_separately(serve):
     """Two parts may have the same class. A call may be any kind of buffer."""
     node, url = serve(house)

@@ -65,6 +65,19 @@ def test_view_follows_fields_and_methods(show, page):
     expect(cells(page, "bid").nth(3)).to_have_text("2")
 
 
+def test_only_failures_that_are_no_rejections_ask_for_attention(show, page):
+    """A bid that is too low is the class's own decision, but the `KeyError` for an unknown lot is a bug."""
+    node = show(Auction)
+    node.call(Auction.add, 1, "vase")
+    for number in (1, 1, 9):
+        with pytest.raises(OctopiiError):
+            node.call(Auction.bid, number, "ann", 0)
+    row = page.locator('tr[data-key="bid"]')
+    expect(row.locator('[data-heading="Rejections"]')).to_have_text("2")
+    expect(row.locator('[data-heading="Other failures"]')).to_have_text("1")
+    expect(row.locator(".attention")).to_have_text(["1"])
+
+
 def test_rates_cover_the_last_minute_of_one_process(show, page):
     """Neither what came before nor a restart shows as a rate."""
     show(Auction)
@@ -79,9 +92,16 @@ def test_rates_cover_the_last_minute_of_one_process(show, page):
         (70, 720, ["2.0", "4.0 %"]),
         (80, 5, unknown),
     ):
-        method = {"name": "bid", "kind": "command", "calls": calls, "failures": 0, "seconds": calls / 50}
+        method = {
+            "name": "bid",
+            "kind": "command",
+            "calls": calls,
+            "failures": 0,
+            "rejections": 0,
+            "seconds": calls / 50,
+        }
         report |= {"monotonic_seconds": now, "methods": [method]}
-        expect(cells(page, "bid")).to_have_text([*expected, str(calls), "0", "20 ms"])
+        expect(cells(page, "bid")).to_have_text([*expected, str(calls), "0", "0", "20 ms"])
 
 
 def test_large_integers_keep_their_digits(show, page):

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from octopii import BlockingClient, BlockingWorker, JobFailed, task
+from octopii.http import HttpServer
 from tests.integration.chromium import PHONE, browser, sync_api
 from tests.integration.till import Till
 from tests.integration.tills import open_tills
@@ -188,3 +189,23 @@ def test_the_page_of_another_node_names_a_sick_or_halted_member(browser: Any, tm
             sync_api.expect(page.locator("h1")).to_have_text(headline, timeout=20_000)
             sync_api.expect(page.locator("[data-node='2'] .lag")).to_have_text(headline.split()[-1])
             sync_api.expect(page.locator("[data-node='2']")).to_contain_text("waits for its state machine")
+
+
+@pytest.mark.parametrize(
+    ("used", "limit", "expected"),
+    [(370_000_000, 2_000_000_000, "370 MB of 2.0 GB"), (370_000_000, None, "370 MB"), (None, 2_000_000_000, "unknown")],
+)
+def test_the_overview_shows_the_memory_and_its_limit(browser: Any, octopii_cluster, used, limit, expected) -> None:
+    """A node measures its memory only on Linux, and may know no limit."""
+
+    def with_memory(route: Any) -> None:
+        status = route.fetch().json()
+        status["memory"]["used"] = used
+        status["limits"] = {"memory": {"used": used or 0, "max": limit}} if limit else {}
+        route.fulfill(json=status)
+
+    with HttpServer(octopii_cluster(Till, nodes=1).leader) as server, browser.new_page() as page:
+        page.route("**/v1/status", with_memory)
+        page.goto(server.url)
+        sync_api.expect(page.locator('#details [data-key="Memory"] dd')).to_have_text(expected, timeout=20_000)
+        page.unroute_all(behavior="ignoreErrors")

@@ -83,12 +83,19 @@ function row(member) {
   return made;
 }
 
+// The limit is `max_memory`, or what the system allows if that is less.
+function memory(status) {
+  const {used} = status.memory, limit = status.limits.memory?.max;
+  if (used === null) return "unknown";
+  return limit ? `${bytes(used)} of ${bytes(limit)}` : bytes(used);
+}
+
 function details(status) {
   const pending = status.pending.commands + status.pending.queries;
   return facts([
     ["Version", status.version], ["Term", count(status.term)], ["Applied entries", count(status.applied_index)],
     ["Clients", count(status.connections.clients ?? 0)], ["Calls in progress", count(pending)],
-    ["Log", bytes(status.log_bytes)], ["Snapshot", status.snapshot.index ? bytes(status.snapshot.bytes) : "none yet"],
+    ["Memory", memory(status)], ["Log", bytes(status.log_bytes)], ["Snapshot", status.snapshot.index ? bytes(status.snapshot.bytes) : "none yet"],
     ["Free disk space", bytes(status.disk.free)],
   ]);
 }

@@ -25,15 +25,16 @@ const figure = (value, unit = "") =>
 
 function methodTables(methods, prefix, catchAllWord) {
   return ["command", "query"].flatMap(kind => {
-    const rows = methods.filter(method => method.kind === kind).map(({name, calls, failures, seconds, rate, share}) => {
-      const own = name.slice(prefix.length);
+    const rows = methods.filter(method => method.kind === kind).map(({name, calls, failures, rejections = 0, seconds, rate, share}) => {
+      const own = name.slice(prefix.length), unexpected = failures - rejections;
       return [
         name, rowName(CATCH_ALL.has(own) ? `${catchAllWord} ${CATCH_ALL.get(own)}` : oneLine(own)),
         figure(rate), figure(100 * share, " %"), cell(count(calls), calls ? "" : "none"),
-        cell(count(failures), failures ? "attention" : "none"), figure(1000 * seconds / calls, " ms"),
+        cell(count(rejections), rejections ? "" : "none"), cell(count(unexpected), unexpected ? "attention" : "none"),
+        figure(1000 * seconds / calls, " ms"),
       ];
     });
-    const headings = [capital(kind), "Per second", "Share of time", "Calls", "Failures", "Mean time"];
+    const headings = [capital(kind), "Per second", "Share of time", "Calls", "Rejections", "Other failures", "Mean time"];
     return rows.length ? [keyed(kind, element("div", "card", "", table(headings, rows, "figures")))] : [];
   });
 }
