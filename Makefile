@@ -266,7 +266,8 @@ check: $(VENV)/.ready
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	$(BIN)/lint-imports --no-cache --no-logo
-	$(BIN)/mypy
+	$(BIN)/mypy --platform linux
+	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin
 	$(BIN)/python -m pytest -q -p no:randomly tests/test_tidy.py tests/test_exports.py \
 		tests/test_interpreter.py::test_no_other_module_uses_internal_attributes
 

@@ -8,8 +8,10 @@ from typing import Final
 
 if sys.platform == "win32":
     _read_clock = time.perf_counter  # before Python 3.13, `time.monotonic` has steps of 16 ms there
+elif sys.platform == "linux":
+    _read_clock = partial(time.clock_gettime, time.CLOCK_BOOTTIME)
 else:  # on macOS, `time.monotonic` stops while the host sleeps, and this clock does not
-    _read_clock = partial(time.clock_gettime, time.CLOCK_BOOTTIME if sys.platform == "linux" else time.CLOCK_MONOTONIC)
+    _read_clock = partial(time.clock_gettime, time.CLOCK_MONOTONIC)
 
 boot_time: Final[Callable[[], float]] = _read_clock
 """Returns monotonic seconds that include the time while the host is suspended."""
