@@ -7,6 +7,7 @@ import pytest
 
 from tests.http.requests import request
 from tests.readiness import why_not_ready
+from tests.support.linux import require_linux
 from tests.support.processes import Server, running_cluster
 
 
@@ -56,6 +57,7 @@ def test_start_cluster_fails_with_the_log_of_a_node_that_cannot_start(start_clus
 
 def test_server_fails_the_test_at_its_end_if_it_has_crashed(tmp_path):
     """Otherwise the test would only fail with a call's timeout, and could be repeated."""
+    require_linux("waitid")
     server = Server((), tmp_path / "log", prefix=["sh", "-c", "echo a bug >&2; exit 70"])
     server.spawn()
     os.waitid(os.P_PID, server.process.pid, os.WEXITED | os.WNOWAIT)

@@ -29,3 +29,18 @@ jobs:
         with:
           init-shell: none
       - run: .ci/run
+
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0 # some tests take earlier releases from the history
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: make demo
+      - run: make test
+        if: ${{ !cancelled() }}

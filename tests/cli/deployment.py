@@ -23,6 +23,7 @@ from tests.documents import ROOT
 from tests.integration.software import require
 from tests.node.cluster import free_addresses
 from tests.readiness import wait_until_ready, why_not_ready
+from tests.support.linux import require_linux
 from tests.support.processes import OCTOPII, TIMEOUT_SECONDS, Server, close_all
 
 
@@ -73,6 +74,7 @@ class Deployment:
     """The hosts of the pages as processes, with TLS. `host-N` stands for /etc/octopii and /var/lib/octopii."""
 
     def __init__(self, directory: Path, certificates: Path, kind: str) -> None:
+        require_linux("further loopback addresses")
         self.directory = directory
         self.kind = kind
         self.addresses = {

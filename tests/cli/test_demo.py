@@ -13,6 +13,7 @@ from rich.console import Console
 
 from octopii.cli.demo import _load
 from tests.sampling import sample
+from tests.support.linux import require_linux
 from tests.support.processes import OCTOPII, TIMEOUT_SECONDS
 
 program = _load("kill_the_leader")
@@ -64,6 +65,7 @@ def test_the_demo_ignores_the_modules_of_the_user(tmp_path: Path) -> None:
 @pytest.mark.heavy
 def test_the_demo_ends_well(tmp_path: Path) -> None:
     """After the leader is killed, another node leads, the killed one catches up by a snapshot, and no order is lost."""
+    require_linux("/proc")
     demo = start(tmp_path, "--seconds", "0.5")
     shown, errors = demo.communicate(timeout=110)
     assert (demo.returncode, errors) == (0, ""), shown
@@ -106,6 +108,7 @@ def test_the_books_are_compared_only_when_all_nodes_have_every_order(
 @pytest.mark.parametrize("number", sample([signal.SIGINT, signal.SIGTERM, signal.SIGHUP], integration=[signal.SIGTERM]))
 def test_ctrl_c_cleans_up(tmp_path: Path, number: signal.Signals) -> None:
     """After Ctrl-C, `kill` or a closed terminal, the demo ends its nodes, removes its directory, and exits with 130."""
+    require_linux("/proc")
     demo = start(tmp_path)
     assert demo.stdout is not None
     for line in demo.stdout:
@@ -122,6 +125,7 @@ def test_ctrl_c_cleans_up(tmp_path: Path, number: signal.Signals) -> None:
 @pytest.mark.integration
 def test_a_cluster_that_is_kept_running_has_a_status_page(tmp_path: Path) -> None:
     """`--keep-running` names the status page and the leader's process. When that is killed, the node starts again."""
+    require_linux("/proc")
     demo = start(tmp_path, "--keep-running")
     assert demo.stdout is not None
     try:

@@ -23,6 +23,7 @@ from octopii.client.api.locks import BlockingLock, default_holder
 from octopii.machines import KvStateMachine
 from octopii.testing.cluster import LocalCluster
 from tests.cli.processes import invoke, octopii, one_line, signal_another_thread
+from tests.support.linux import require_linux
 from tests.support.processes import OCTOPII, Servers, running_cluster
 
 pytestmark = pytest.mark.integration
@@ -101,6 +102,7 @@ def test_a_program_runs_under_a_lock(servers: Servers, tmp_path: Path) -> None:
 
 def test_signals_reach_the_program_and_the_queue(tmp_path: Path, start_cluster, request: pytest.FixtureRequest) -> None:
     """A program handles SIGTERM itself. A command that waits leaves the queue, so that the next one need not wait."""
+    require_linux("/proc")
     servers = start_cluster(1)  # without the keys of other tests
     script = f"trap 'exit 9' TERM; touch {tmp_path}/runs; while true; do sleep 0.05; done"
     holder = subprocess.Popen(lock(servers, "other", "--", "sh", "-c", script), stdin=subprocess.DEVNULL)

@@ -13,6 +13,7 @@ from octopii import JobFailed
 from octopii.cli.stop_requests import SAME_REQUEST_SECONDS
 from tests.cli.processes import invoke, one_line, signal_another_thread
 from tests.node.cluster import free_addresses
+from tests.support.linux import require_linux
 from tests.support.processes import TIMEOUT_SECONDS, WorkerProcess, close_all
 
 TASKS = """
@@ -89,6 +90,7 @@ def test_a_signal_lets_jobs_finish_and_a_second_returns_them(start, directory):
 
     The copy of the first signal that a launcher passes on does not count.
     """
+    require_linux("/proc")
     worker, client, tasks = start("bakery.py", "--concurrency", 2, "--grace", "inf")
     with pytest.raises(JobFailed):
         client.enqueue(tasks.refuse).result(TIMEOUT_SECONDS)

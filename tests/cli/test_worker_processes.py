@@ -12,6 +12,7 @@ import pytest
 
 from octopii import BlockingClient, JobCancelled, JobFailed
 from octopii.cli.stop_requests import SAME_REQUEST_SECONDS
+from tests.support.linux import require_linux
 from tests.support.mixed_releases import releases, servers, start  # noqa: F401  (the first is a fixture)
 from tests.support.processes import TIMEOUT_SECONDS, WorkerProcess, close_all
 from tests.support.short_leases import FAST
@@ -159,8 +160,7 @@ class Factory:
 @pytest.fixture
 def factory(octopii_cluster, tmp_path, monkeypatch):
     """Return a `Factory`, and kill its workers after the test."""
-    if sys.platform != "linux":
-        pytest.skip("the tests look at processes through /proc")
+    require_linux("/proc")
     (tmp_path / "factory.py").write_text(TASKS)
     monkeypatch.syspath_prepend(tmp_path)
     cluster = octopii_cluster(None, nodes=1, **FAST)

@@ -1,5 +1,6 @@
 """Metrics for Prometheus."""
 
+import sys
 from collections.abc import Callable
 
 import pytest
@@ -10,6 +11,7 @@ from octopii.http import HttpServer, status_reader
 from octopii.machines import KvStateMachine
 from octopii.testing.cluster import LocalCluster
 from tests.http.requests import request
+from tests.support.linux import require_linux
 
 
 def samples(url: str) -> dict[tuple[str, str], float]:
@@ -59,11 +61,13 @@ def test_metrics_say_what_the_cluster_does(
         str(node_id) for node_id in cluster.nodes if node_id != leader.id
     }
     assert now["octopii_cluster_info", leader.status["cluster_id"]] == 1
-    assert now["process_open_fds", ""] > 0
+    if sys.platform == "linux":  # the metrics of the process come from /proc
+        assert now["process_open_fds", ""] > 0
 
 
 def test_a_node_that_does_not_run_has_the_metrics_of_its_process(octopii_cluster: Callable[..., LocalCluster]) -> None:
     """Prometheus can still scrape it, and sees that the node's own metrics are absent."""
+    require_linux("/proc")
     cluster = octopii_cluster(KvStateMachine, nodes=1)
     with HttpServer(cluster.nodes[1]) as server:
         cluster.kill(1)

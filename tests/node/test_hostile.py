@@ -20,6 +20,7 @@ from octopii.wire.handshake import ConnectionKind, Hello, encode_hello
 from octopii.wire.requests import Consistency, Query, StatusRequest, encode_request
 from tests.node.cluster import TIMEOUT, Cluster
 from tests.node.internals import accepted_connections
+from tests.support.linux import require_linux
 from tests.waiting import until
 
 pytestmark = pytest.mark.integration
@@ -78,6 +79,7 @@ REQUESTS = 4000
 
 def _memory_bytes() -> int:
     """Return the private memory of this process, according to the kernel."""
+    require_linux("/proc")
     fields = Path("/proc/self/statm").read_text().split()
     return (int(fields[1]) - int(fields[2])) * resource.getpagesize()
 

@@ -19,6 +19,7 @@ from octopii.wire.handshake import encode_hello
 from tests.attacks.attacker import STRANGER
 from tests.node.certificates import Certificates
 from tests.node.cluster import TIMEOUT, running
+from tests.support.linux import require_linux
 
 PREFACE = encode_preface(Preface())
 
@@ -58,6 +59,7 @@ def test_a_member_gets_in_when_clients_have_all_connections(tmp_path: Path) -> N
 
 def test_hosts_take_turns_at_tls_handshakes(monkeypatch: pytest.MonkeyPatch) -> None:
     """A member does not wait behind all the clients of another host. No handshake is forgotten."""
+    require_linux("further loopback addresses")
     crowd, member = "127.0.0.2", "127.0.0.1"
     hosts = [*[crowd] * 10, member]
 

@@ -16,11 +16,13 @@ from octopii.node.peers import MAX_STALE_BYTES, PEER_TIMEOUT_ELECTIONS, PeerConn
 from octopii.node.server import Server
 from octopii.node.transport import Transport
 from octopii.wire.handshake import ConnectionKind, Hello
+from tests.support.linux import require_linux
 
 
 @pytest.mark.parametrize("kind", [ConnectionKind.NODE, ConnectionKind.DATA])
 def test_a_connection_that_acknowledges_nothing_is_closed_soon(kind: ConnectionKind) -> None:
     """A connection between nodes ends after two election timeouts without an acknowledgement by the other host."""
+    require_linux("TCP_USER_TIMEOUT")
     assert PEER_TIMEOUT_ELECTIONS == 2
 
     async def milliseconds() -> int:

@@ -14,6 +14,7 @@ from octopii.net.connection import Connection, Frames, dial
 from octopii.wire.handshake import Hello, client_handshake
 from tests.node.cluster import ELECTION_TIMEOUT, TIMEOUT, Cluster, running
 from tests.node.slow_link import SlowLink, behind_links
+from tests.support.linux import require_linux
 from tests.waiting import eventually, until, wait_until
 
 pytestmark = pytest.mark.integration
@@ -130,6 +131,7 @@ def test_two_of_three_members_move_at_once(tmp_path: Path) -> None:
 
 def test_a_name_with_a_dead_address_is_reached_at_the_other_one(tmp_path: Path) -> None:
     """The first address drops all packets, and the second one is tried while the first is still open."""
+    require_linux("further loopback addresses")
 
     async def main() -> None:
         loop = asyncio.get_running_loop()

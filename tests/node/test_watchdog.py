@@ -15,6 +15,7 @@ from octopii.node.watchdog import ThreadTimes, Watchdog
 from octopii.replica.core import node_logger
 from octopii.replica.core.node_logger import NodeLogger
 from tests.node.cluster import TIMEOUT
+from tests.support.linux import require_linux
 
 HELD_SECONDS = 0.6
 
@@ -64,6 +65,7 @@ def test_what_holds_the_interpreter_is_named(tmp_path: Path, monkeypatch: pytest
     It shows where that thread is when the node's thread runs again. On a busy host this may be later, so there are
     several such commands.
     """
+    require_linux("clocks of threads")
     monkeypatch.setattr(node_logger, "INTERVAL_SECONDS", 0.0)  # other stalls, of a busy machine, hide none
     heard = _Heard("_hold_interpreter")
     logging.getLogger("octopii.node").addHandler(heard)

@@ -15,6 +15,7 @@ from octopii.state_machine import StateMachine
 from octopii.walrus import Log, NoFsync
 from octopii.walrus.filesystem import RealFileSystem
 from tests.replica.direct import Direct
+from tests.support.linux import require_linux
 
 MIB = 1 << 20
 GROUP = 100
@@ -22,6 +23,7 @@ GROUP = 100
 
 def resident_bytes() -> int:
     """Return the memory of this process."""
+    require_linux("/proc")
     gc.collect()
     pages = int(Path("/proc/self/statm").read_text().split()[1])
     return pages * resource.getpagesize()

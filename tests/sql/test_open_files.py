@@ -16,6 +16,7 @@ from octopii.testing.cluster import LocalCluster
 from tests.sql.long_queries import numbers
 from tests.sql.member import Member
 from tests.support.descriptors import descriptor_targets
+from tests.support.linux import require_linux
 from tests.tidy import ROOT
 from tests.waiting import wait_until
 
@@ -124,10 +125,10 @@ member = Member()
 member.environment.create_scratch_dir = lambda: sys.argv[1]
 member.execute("CREATE TABLE t (a)")
 if not os.fork():
-    before = len(os.listdir("/proc/self/fd"))
+    before = len(os.listdir("/dev/fd"))
     del member
     gc.collect()
-    os._exit(before - len(os.listdir("/proc/self/fd")))
+    os._exit(before - len(os.listdir("/dev/fd")))
 print("closed", os.waitstatus_to_exitcode(os.wait()[1]))
 """
 
@@ -141,6 +142,7 @@ def test_forked_process_leaves_the_connection_open(tmp_path):
 
 def test_temporary_file_is_freed_without_the_interpreter_lock(monkeypatch):
     """`os.close` releases that lock, so it has to close the last descriptor. The node's heartbeats go on meanwhile."""
+    require_linux("/proc")
     member = Member("CREATE TABLE t (n)")
     close, open_at_close = os.close, []
 

@@ -227,7 +227,8 @@ def control(descriptor, command):
 def fsync(descriptor, real=os.fsync):
     events.append("fsync")
     real(descriptor)
-del os.fdatasync, os.posix_fallocate
+for name in ("fdatasync", "posix_fallocate"):
+    vars(os).pop(name, None)  # on a real Mac, they are missing already
 mmap.mmap, fcntl.F_FULLFSYNC, fcntl.fcntl, os.fsync = Mapping, 51, control, fsync
 from octopii.walrus import Log
 with Log("log") as log:

@@ -331,13 +331,13 @@ def test_freed_blocks_are_used_again(system: MemoryFileSystem) -> None:
 @pytest.mark.slow
 def test_few_descriptors_for_many_segments(tmp_path: Path) -> None:
     """A log with hundreds of segments keeps only a few files open, and all topics still work."""
-    before = len(os.listdir("/proc/self/fd"))
+    before = len(os.listdir("/dev/fd"))
     with Walrus(str(tmp_path / "log"), fsync_schedule=NoFsync(), block_bytes=1024, segment_blocks=2) as log:
         for number in range(300):
             log.append_for_topic(f"topic {number}", b"first")
         log.sync()
         assert len(list((tmp_path / "log").glob("*.wal"))) >= 150
-        assert len(os.listdir("/proc/self/fd")) < before + 100
+        assert len(os.listdir("/dev/fd")) < before + 100
         for number in range(300):
             assert log.append_for_topic(f"topic {number}", b"second") == 1
             assert len(log.read_from(f"topic {number}", 0, 100)) == 2

@@ -12,6 +12,7 @@ import pytest
 from octopii.errors import CorruptLogError
 from octopii.walrus import Log, NoFsync, Walrus
 from octopii.walrus.settings import DEFAULT_BLOCK_BYTES
+from tests.support.linux import require_linux
 
 TOPICS = ("orders", "events", "audit")
 
@@ -31,6 +32,7 @@ def disk_bytes(path: str) -> int:
 
 def memory_bytes() -> int:
     """Return the private memory of the process, without mapped files."""
+    require_linux("/proc")
     fields = Path("/proc/self/statm").read_text(encoding="ascii").split()
     return (int(fields[1]) - int(fields[2])) * os.sysconf("SC_PAGE_SIZE")
 
