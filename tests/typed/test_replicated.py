@@ -459,6 +459,27 @@ def test_init_that_leaves_a_cycle_of_garbage_registers_the_instance_that_is_retu
     assert Shop() is registry["shop"]
 
 
+def test_query_that_creates_an_instance_starts_no_garbage_collection(monkeypatch):
+    """A query leaves no mark on the class, so each of its calls would walk through the whole state."""
+    instances, collections = [], []
+
+    class Flags(Replicated):
+        limit: int = 5
+
+        def __init__(self):
+            instances.append(self)
+
+    class Settings(Replicated):
+        @query
+        def default_limit(self) -> int:
+            return Flags().limit
+
+    settings = Settings()
+    monkeypatch.setattr("gc.collect", lambda: collections.append("full"))
+    assert settings.default_limit() == 5
+    assert not collections
+
+
 def settings_with_new_class(cluster_version):
     """Return an instance whose methods create the first instance of another class."""
 
