@@ -327,6 +327,15 @@ def test_a_client_with_too_many_subscriptions_warns_once_and_tries_other_nodes()
     assert len({address for address, _ in observer.subscribed}) > 1
 
 
+def test_the_warning_about_too_many_subscriptions_has_a_remedy_for_a_full_node() -> None:
+    """The refusal is the same for the node's own limit, against which more clients do not help."""
+    observer, warnings = warned()
+    end_last(observer, FailureKind.OVERLOADED, "max_subscriptions")
+    observer.run(0.3)
+    (warning,) = warnings
+    assert "more nodes" in warning
+
+
 def test_a_refusal_for_another_limit_does_not_advise_fewer_observers() -> None:
     """That of the size of queries has its own remedy."""
     served, warnings = warned()

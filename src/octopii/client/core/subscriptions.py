@@ -240,5 +240,6 @@ class LimitWarning:
             self._warn(
                 f"a node has no room for a subscription: {failure.text}. Until one has room for all, this client goes "
                 "from node to node, which costs CPU and delays calls. If many tasks observe the same query "
-                "in this process, observe it once and pass the result on; otherwise, use more clients"
+                "in this process, observe it once and pass the result on; otherwise, use more clients, or more nodes "
+                "if all clients together have filled the node"
             )
