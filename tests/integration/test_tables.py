@@ -6,22 +6,27 @@ from pathlib import Path
 
 import pytest
 
-from octopii import ApplyFailed, CommandError, sql
+from octopii import ApplyFailed, CommandError, OctopiiError, sql
+from octopii.backup.records import last_record
+from octopii.replica.disk.checkpoint import decode_checkpoint
+from octopii.walrus.inspect import ReadOnlyLog
+from tests.cli.shop import history
 from tests.integration.rollouts import old_apsw, wait_for
 from tests.integration.tills import open_tills
 from tests.sql.tables import depot
 from tests.sql.tables.deliveries import check_contents, job_keys
 from tests.sql.tables.depot import FAILURES, VISIT, Depot
+from tests.waiting import wait_long
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(400)]
 
 
-def open_depots(directory, size, **options):
+def open_depots(directory, size, settings="compact_interval = 0.2", **options):
     """Return `open_tills` for a depot whose release is the price, which is no part of its program."""
     source = Path(depot.__file__).read_text(encoding="utf-8")
     source = source.replace("\nRELEASE = 0\n", "\nimport os\nRELEASE = int(os.environ['PRICE'])\n")
     (directory / "depot.py").write_text(source, encoding="utf-8")
-    return open_tills(directory, size, machine="depot:Depot", settings="compact_interval = 0.2", **options)
+    return open_tills(directory, size, machine="depot:Depot", settings=settings, **options)
 
 
 def deliver(depots, name, node=1):
@@ -110,12 +115,26 @@ def test_member_with_another_apsw_stands_by_until_a_majority_has_it(tmp_path):
             assert list(contents_at(depots, node).parcels.values()) == parcels
 
 
+def wait_for_checkpoint(depots):
+    """Wait until node 1 has saved the digests of its state. Without them, it cannot check a replay by other code."""
+    with depots.client() as client:
+        client.call(Depot.store_each, {})  # so that no compaction is last, which the history would not list
+    last_command = history(depots.directory / "node-1")[-1]["index"]
+
+    def is_saved():
+        with contextlib.suppress(OSError, OctopiiError), ReadOnlyLog(str(depots.directory / "node-1")) as log:
+            return last_record(log, "checkpoint", decode_checkpoint).digests.index >= last_command
+
+    wait_long(is_saved)
+
+
 def test_log_of_another_apsw_is_replayed_with_the_same_rows(tmp_path):
     """The node was killed, so no snapshot has these commands."""
-    with open_depots(tmp_path, 1, variables={"PYTHONPATH": old_apsw()}) as depots:
+    settings = "compact_interval = 3600"  # or a compaction could come between the checkpoint and the kill
+    with open_depots(tmp_path, 1, settings, variables={"PYTHONPATH": old_apsw()}) as depots:
         deliver(depots, "before")
         before = contents_at(depots)
-        depots.wait_for_archive()
+        wait_for_checkpoint(depots)
         depots.kill()
         depots.variables = {}
         depots.serve([1], 100)
