@@ -142,6 +142,8 @@ def test_jobs_run_in_traces_of_their_own_until_the_cluster_is_upgraded(tmp_path,
     with servers(tmp_path / "nodes", 2) as cluster, BlockingClient(cluster.cluster, timeout=60) as client:
         for node_id, release in ((1, old), (2, new)):
             start(cluster, node_id, release)
+        # The new node starts again with the cluster's hash seed, and a client does not repeat a lost transfer.
+        assert_agreement(cluster, client, version=2)
         for node_id, address in enumerate(cluster.cluster.split(","), 1):
             client.transfer_leader(node_id)
             serve(f"leader {node_id}", address)
