@@ -1,9 +1,14 @@
 """Snapshots that are read in parts, and restored without a copy."""
 
+from collections.abc import Iterator
+
 from octopii import StateMachine
 from octopii.machines import CompositeStateMachine, CounterStateMachine
+from octopii.sim.checks.combined_models import StateMachineModel
+from octopii.sim.checks.invariants import snapshot_bytes
 from octopii.state_machine import SnapshotChunks
 from octopii.testing import check_determinism
+from octopii.testing.states import comparable_state
 from tests.machines.specimens import written
 
 
@@ -44,3 +49,35 @@ def test_a_state_may_be_a_view_of_its_snapshot() -> None:
     copy.restore(data)
     assert copy.numbers.obj is data.obj
     check_determinism(Numbers, [b"%d" % n for n in range(20)], other_processes=False)
+
+
+class Tape(StateMachine):
+    """Yields each byte of its snapshot in the same buffer."""
+
+    def __init__(self) -> None:
+        self.tape = b"ab"
+
+    def apply(self, command: bytes) -> bytes:
+        self.tape += command
+        return self.tape
+
+    def snapshot(self) -> Iterator[bytearray]:
+        buffer = bytearray(1)
+        for byte in self.tape:
+            buffer[0] = byte
+            yield buffer
+
+    def restore(self, data: memoryview) -> None:
+        self.tape = bytes(data)
+
+
+def test_check_determinism_accepts_a_snapshot_that_refills_one_buffer() -> None:
+    """A node writes each piece before it asks for the next one, so such a class is correct."""
+    check_determinism(Tape, [b"c", b"d", b"e"], snapshot_every=1, other_processes=False)
+
+
+def test_compared_states_have_each_filling_of_a_reused_buffer() -> None:
+    """Otherwise the checks would take different states for equal, and the simulator's model would be wrong."""
+    assert comparable_state(Tape()) == b"ab"
+    assert snapshot_bytes(Tape()) == b"ab"
+    assert StateMachineModel(Tape).initial() == b"ab"

@@ -22,7 +22,7 @@ def restore_from_other_class(
         type(inner).__name__,
         writer == KvStateMachine.__name__ and not isinstance(inner, KvStateMachine),
     )
-    if follows_default and data == b"".join(SnapshotChunks(KvStateMachine().snapshot())):
+    if follows_default and data == bytes(SnapshotChunks(KvStateMachine().snapshot())):
         if is_initial:
             return True
         raise ValueError(

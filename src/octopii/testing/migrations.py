@@ -25,7 +25,7 @@ def migrate_state(state_machine: M, state: StateMachine | dict[str, Any], *, fro
     `ValueError` if a migration is missing or raises, or if the result of the last one does not fit the class.
     """
     if isinstance(state, StateMachine):
-        data = b"".join(SnapshotChunks(state.snapshot()))
+        data = bytes(SnapshotChunks(state.snapshot()))
         restore_snapshot(state_machine, version=from_version or state.snapshot_version, data=memoryview(data))
         return state_machine
     if from_version is None:

@@ -22,4 +22,4 @@ def _comparable_part(part: StateMachine) -> bytes:
 
 
 def _snapshot(state_machine: StateMachine) -> bytes:
-    return b"".join(SnapshotChunks(state_machine.snapshot()))
+    return bytes(SnapshotChunks(state_machine.snapshot()))

@@ -148,4 +148,4 @@ class StateMachineModel(Model):
 
 
 def _snapshot(state_machine: StateMachine) -> bytes:
-    return b"".join(SnapshotChunks(state_machine.snapshot()))
+    return bytes(SnapshotChunks(state_machine.snapshot()))
