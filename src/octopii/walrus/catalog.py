@@ -232,7 +232,8 @@ class Cursors:
         # Whoever reads on has processed what the last read returned. What this one returns can still get lost.
         cursor.processed = max(cursor.offset, topic.trim_offset) if self._reads_again else offset
         cursor.offset = offset
-        if cursor.processed - max(cursor.saved, topic.trim_offset) >= self._every:
+        # A new cursor is saved at once. If a crash lost it, `processed_offset` would no longer wait for its reader.
+        if not is_saved(cursor) or cursor.processed - max(cursor.saved, topic.trim_offset) >= self._every:
             try:
                 self._catalog.save(topic, name, cursor.processed)
             except BaseException:
