@@ -119,3 +119,32 @@ def test_statistics_for_metrics(tmp_path: Path) -> None:
         assert stats.is_writable
         assert stats.syncs >= 3
         assert stats.file_bytes >= 1 << 20
+
+
+def _append_at(log: Log, time: float, count: int) -> None:
+    log.set_time(time)
+    for _ in range(count):
+        log.append_for_topic("t", bytes(100))
+
+
+def test_retention_by_age_keeps_new_entries_while_the_clock_is_behind() -> None:
+    """They look like entries from a clock that was ahead, even to the older times that follow them."""
+    now = 1_700_000_000.0
+    with _open(MemoryFileSystem()) as log:
+        _append_at(log, now, 30)
+        _append_at(log, 60, 30)  # the host has started without a date
+        assert Retention(age=3600).first_offset(log, "t", now - 86_400) == 0
+
+
+def test_retention_by_bytes_passes_an_entry_from_a_clock_that_was_ahead() -> None:
+    """The limit of age stops at that entry, and works again after the limit of bytes has dropped it."""
+    now = 1_700_000_000.0
+    by_age = Retention(age=3600)
+    with _open(MemoryFileSystem()) as log:
+        _append_at(log, now + 365 * 86_400, 1)
+        _append_at(log, now - 7200, 100)
+        _append_at(log, now, 5)
+        assert by_age.first_offset(log, "t", now) == 0
+        log.trim("t", Retention(age=3600, bytes=4096).first_offset(log, "t", now))
+        assert log.stats("t").bytes <= 4096
+        assert by_age.first_offset(log, "t", now) == 101

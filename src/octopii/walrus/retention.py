@@ -28,5 +28,7 @@ class Retention(msgspec.Struct, frozen=True, kw_only=True):
         if self.bytes is not None:
             first = max(first, log.offset_for_bytes(topic, self.bytes))
         if self.age is not None:
+            # This stops at an entry from the future. Its clock may have been ahead, but it looks the same if the clock
+            # is behind now, and then the entry may be new.
             first = max(first, log.offset_for_time(topic, now - self.age))
         return first
