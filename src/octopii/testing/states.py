@@ -1,6 +1,6 @@
 """What the checks compare to decide whether two state machines have the same state."""
 
-from octopii.state_machine import SnapshotChunks, StateMachine
+from octopii.state_machine import SnapshotChunks, StateMachine, snapshot_advice
 from octopii.typed.parts import FIELDS, TABLES, dump_rows, fields_and_tables, routed_parts
 
 
@@ -22,4 +22,9 @@ def _comparable_part(part: StateMachine) -> bytes:
 
 
 def _snapshot(state_machine: StateMachine) -> bytes:
-    return bytes(SnapshotChunks(state_machine.snapshot()))
+    try:
+        return bytes(SnapshotChunks(state_machine.snapshot()))
+    except Exception as error:
+        if advice := snapshot_advice(error):
+            error.add_note(advice.strip())
+        raise

@@ -34,6 +34,7 @@ from octopii.replica.apply.sessions import encode_session
 from octopii.replica.apply.work import CapturedSnapshot, SnapshotFailed, SnapshotManifest, SnapshotWritten
 from octopii.replica.disk.storage import SCAN_BYTES, last_record
 from octopii.replica.disk.tasks import RunTask, run_at_once
+from octopii.state_machine import snapshot_advice
 from octopii.walrus import Log
 from octopii.walrus.filesystem import File, FileSystem
 from octopii.wire.entries import Buffer, checked_decode
@@ -351,7 +352,9 @@ class SnapshotStore:
         except (Exception, SystemExit, KeyboardInterrupt) as error:  # noqa: BLE001  (user code or the disk)
             self._remove_unfinished()
             name = type(error).__name__
-            return SnapshotFailed(f"{temporary} could not be written: {name}: {error}", exception=name)
+            return SnapshotFailed(
+                f"{temporary} could not be written: {name}: {error}{snapshot_advice(error)}", exception=name
+            )
         return SnapshotWritten(manifest)
 
     def abandon(self) -> None:

@@ -1,0 +1,144 @@
+"""State machines that save or replace their whole `__dict__`, which also holds their clock."""
+
+import json
+import pickle  # noqa: TID251  (users write their snapshots with it)
+
+import pytest
+
+from octopii import StateMachine
+from octopii.machines import CompositeStateMachine, InstrumentedStateMachine
+from octopii.testing import check_determinism
+from octopii.version import KEPT_CLOCK_VERSION
+from octopii.wire.requests import ForceSnapshot
+from tests.replica.deploys import deploy, halted, result, running, take_snapshots, warnings
+
+ADVICE = 'leave out "clock"'
+
+
+class Visits(StateMachine):
+    """Follows the advice for its snapshot, and replaces its `__dict__` in `restore`."""
+
+    def __init__(self):
+        self.count = 0
+
+    def apply(self, command):
+        self.count += 1
+        return json.dumps([self.count, self.clock.index, self.clock.now(), self.rng.random()]).encode()
+
+    def snapshot(self):
+        return json.dumps({name: value for name, value in vars(self).items() if name != "clock"}).encode()
+
+    def restore(self, data):
+        self.__dict__ = json.loads(bytes(data))
+
+
+class Cleared(Visits):
+    def restore(self, data):
+        vars(self).clear()
+        vars(self).update(json.loads(bytes(data)))
+
+
+class ClockAsText(Visits):
+    def snapshot(self):
+        return json.dumps(self.__dict__, default=lambda value: "unknown").encode()
+
+    def restore(self, data):
+        self.__dict__.update(json.loads(bytes(data)))
+
+
+class DeletesClock(Visits):
+    def snapshot(self):
+        attributes = dict(self.__dict__)
+        del attributes["clock"]
+        return json.dumps(attributes).encode()
+
+
+class AllAsJson(Visits):
+    def snapshot(self):
+        return json.dumps(vars(self)).encode()
+
+
+class AllPickled(Visits):
+    def snapshot(self):
+        return pickle.dumps(self.__dict__)
+
+
+class AllPickledLater(Visits):
+    def snapshot(self):
+        frozen = dict(self.__dict__)
+        return lambda: pickle.dumps(frozen)
+
+
+def as_part():
+    return CompositeStateMachine({"visits": Visits})
+
+
+def instrumented():
+    return InstrumentedStateMachine(Visits(), timer=lambda: 0.0)
+
+
+def visit(cluster):
+    """Return the number of visits, and the index and the time that this one has seen."""
+    return json.loads(result(cluster, b"visits:one"))[:3]
+
+
+def restored(program, version, nodes=1):
+    """Return a cluster with one visit, whose first node has restored a snapshot."""
+    cluster = running(*[program] * nodes, cluster_version=version)
+    visit(cluster)
+    take_snapshots(cluster, 1)
+    deploy(cluster, 1, program, version)
+    return cluster
+
+
+@pytest.mark.parametrize("program", [Visits, Cleared, ClockAsText, DeletesClock, as_part, instrumented])
+def test_a_restore_keeps_the_clock(program):
+    """A node that has restored gives the same times and random numbers as the nodes that have not."""
+    cluster = restored(program, KEPT_CLOCK_VERSION, nodes=3)
+    count, index, time = visit(cluster)
+    assert count == 2
+    assert index > 0
+    assert time > 0
+    assert warnings(cluster, "") == []
+    assert halted(cluster) == {}
+
+
+@pytest.mark.parametrize("program", [Visits, as_part])
+def test_an_older_cluster_gets_its_clock_back_with_the_version(program, caplog):
+    """Release 1.7 has acknowledged results with the time 0, so its entries replay like that."""
+    cluster = restored(program, KEPT_CLOCK_VERSION - 1)
+    assert visit(cluster) == [2, 0, 0.0]
+    assert "restore() has replaced" in caplog.text
+    cluster.nodes[1].stop_without_snapshot()
+    deploy(cluster, 1, program, KEPT_CLOCK_VERSION)
+    count, index, time = visit(cluster)
+    assert (count, index > 0, time > 0) == (3, True, True)
+    assert halted(cluster) == {}
+    state = cluster.nodes[1].applier.state
+    assert state.built_in.clock is state.state_machine.clock
+
+
+def test_a_clock_that_was_saved_as_text_is_replaced_in_an_older_cluster_too():
+    """Release 1.7 could not start from such a snapshot, so no entry depends on that."""
+    assert visit(restored(ClockAsText, KEPT_CLOCK_VERSION - 1))[2] > 0
+
+
+@pytest.mark.parametrize("program", [AllAsJson, AllPickled, AllPickledLater])
+def test_a_snapshot_with_the_clock_fails_with_advice(program):
+    """The node names the clock and the remedy, which `Visits` follows."""
+    cluster = running(program, cluster_version=KEPT_CLOCK_VERSION)
+    visit(cluster)
+    cluster.reply(cluster.nodes[1], ForceSnapshot(1))
+    assert ADVICE in cluster.nodes[1].replica.snapshots.snapshotter.error
+
+
+@pytest.mark.parametrize("program", [AllAsJson, AllPickled, AllPickledLater])
+def test_check_determinism_gives_the_same_advice(program):
+    """A snapshot that would fail on a node fails in the check too."""
+    with pytest.raises((TypeError, AttributeError, pickle.PicklingError), match=ADVICE):
+        check_determinism(program, [b"a", b"b"], other_processes=False)
+
+
+def test_check_determinism_accepts_a_replaced_dict():
+    """The check keeps the clock as a node does."""
+    check_determinism(Visits, [b"a", b"b", b"c"], other_processes=False)
