@@ -1,6 +1,6 @@
 """The reasons for which the apply thread stops its replica."""
 
-from octopii.errors import CommandError
+from octopii.errors import CallTimeout, CommandError
 from octopii.program import is_failed_check, is_refusal
 from octopii.replica.apply.state_machine_errors import exception_text
 from octopii.replica.apply.work import FailureCause, LocalFailure
@@ -10,7 +10,12 @@ from octopii.state_machine import StateMachine, unwrap
 def local_failure(index: int, error: BaseException, skip_entries: frozenset[int]) -> LocalFailure:
     """Return why a replica stops at an error for which `is_local_error` holds."""
     reason = f"{type(error).__name__}: {exception_text(error)}"
-    if is_refusal(error):
+    if isinstance(error, CallTimeout):
+        reason += (
+            " (a command must not use a client, because a call to its own cluster waits for that command; in place of "
+            "client.enqueue(task, ...), write task.enqueue(...))"
+        )
+    elif is_refusal(error):
         reason += (
             " (such an error is a result only where transactional=True is in effect; in other classes, check the "
             "input or catch the error, and raise CommandError)"
