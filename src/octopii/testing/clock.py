@@ -30,6 +30,9 @@ class ManualClock(Clock):
         self.set(time, index=index, term=term)
 
     def next_entry(self, *, seconds: float = 0.0, term: int | None = None) -> None:
-        """Advance to the next log index, `seconds` later, optionally in a later term. This also changes `rng`."""
+        """Advance to the next log index, `seconds` later, optionally in a later term. This also changes `rng`.
+
+        In a cluster, several commands may share an entry. To test that, apply them without a call in between.
+        """
         self.advance(seconds)
         self.set(self.now(), index=self.index + 1, term=term)
