@@ -3,6 +3,7 @@
 import asyncio
 import os
 import re
+import runpy
 import shlex
 import subprocess
 import sys
@@ -15,6 +16,7 @@ from typing import Any
 import pytest
 
 from octopii import BlockingNode, Config, sql
+from octopii.testing import check_determinism
 from octopii.testing.cluster import LocalCluster
 from tests.cli.processes import invoke, octopii
 from tests.documents import BLOCKS, ROOT, blocks
@@ -36,6 +38,11 @@ SHOWN = {
     "zero_copy": "sum: 499500\nreadme: hello\ncells are in memory, readme is in bytes\n"
     "sum: 499500\nreadme: hello\ncells are in the snapshot file, readme is in mmap\n",
     "inventory": "rejected: only 0 pears left\napples: 3, then 2\n",
+    "task_queue": "submitted the tasks 1, 2, 3\nann has claimed task 1: resize a.png\nstopped the leader\n"
+    "bob has claimed task 2: resize b.png\nrejected: bob has not claimed task 1\n"
+    "ann has completed task 1\nwaiting: [3], claimed: [2]\n",
+    "walrus_alone": "stored 3 tasks\ndone: resize a.png\nfailed: resize b.png\n"
+    "done: resize b.png\ndone: resize c.png\ntasks left in the log: 0\n",
     "blocking": "b'green'\n",
     "background_jobs": "order 2: sold out\nsent the receipt of order 1 in attempt 2\n",
 }
@@ -87,6 +94,31 @@ def test_an_example_does_what_it_says(program: Path, tmp_path: Path) -> None:
 def test_an_example_is_short(program: Path) -> None:
     """Nobody has to read more than 120 lines."""
     assert len(program.read_text().splitlines()) <= 120
+
+
+def test_the_index_lists_every_example() -> None:
+    """Each program and each folder of `examples/` has a link in its README."""
+    examples = ROOT / "examples"
+    linked = {link.partition("/")[0] for link in re.findall(r"\]\((.+?)\)", (examples / "README.md").read_text())}
+    programs = [*examples.glob("*.py"), *examples.glob("*/*/*.py"), *examples.glob("*/*.py")]
+    assert {program.relative_to(examples).parts[0] for program in programs} - linked == set()
+
+
+@pytest.mark.parametrize("snapshot_every", [1, 3])
+def test_the_task_queue_is_deterministic(snapshot_every: int) -> None:
+    """Its snapshots hold the whole state, and malformed commands change nothing."""
+    queue = runpy.run_path(str(ROOT / "examples/task_queue.py"))["TaskQueue"]
+    commands = [b"SUBMIT a", b"SUBMIT b", b"CLAIM ann", b"COMPLETE ann x", b"\xff", b"COMPLETE ann 1", b"SUBMIT c"]
+    check_determinism(queue, commands, queries=[b""], snapshot_every=snapshot_every, other_processes=False)
+
+
+def test_the_readme_s_counter_runs_on_a_node(octopii_cluster: Callable[..., LocalCluster]) -> None:
+    """It answers the README's command, and its snapshot restores its total."""
+    (program,) = [text for text in blocks("README.md", "python") if "class Counter(" in text]
+    names: dict[str, Any] = {"__name__": __name__}
+    exec(program, names)
+    check_determinism(names["Counter"], [b"5", b"-2", b"1"], other_processes=False)
+    assert octopii_cluster(names["Counter"], nodes=1).client.propose(b"5") == b"5"
 
 
 def test_the_readme_s_three_processes_serve_its_client(tmp_path: Path) -> None:
