@@ -14,7 +14,7 @@
 
 A proposal or query raises a `NotApplied`, an `OutcomeUnknown` or a `Rejected`. If a node refuses the client after the
 call was sent, the call may have been applied: it raises `ConnectionLost`, with the `RefusedError` as its `__cause__`.
-`ResultNotKept` is rare: it needs an idempotency key, or a caller whose class declares a different result.
+`ResultNotKept` is rare: it needs a very large result, an idempotency key, or a caller that declares another type.
 
 `retryable` says whether it is safe and useful to repeat the call. Each exception has its details as typed
 attributes, so that programs need not parse the message.
@@ -233,9 +233,11 @@ class SessionExpired(OutcomeUnknown):
 class ResultNotKept(OctopiiError):
     """The command or job has run, but its result is not available. Do not repeat it.
 
-    There are three causes: the result for an idempotency key was dropped to make room for newer results, the job queue
-    was too full to store it, or it does not have the type that the caller declares. `was_rejected` says whether the
-    state machine returned an error for it.
+    There are four causes: the result is too large, the result for an idempotency key was dropped to make room for newer
+    results, the job queue was too full to store it, or it does not have the type that the caller declares.
+    `was_rejected` says whether the state machine returned an error for it.
+
+    The error for a result that is too large is also an `ApplyFailed`, so catch `ResultNotKept` before `Rejected`.
     """
 
     def __init__(self, message: str, *, was_rejected: bool) -> None:

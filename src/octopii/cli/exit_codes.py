@@ -11,6 +11,7 @@ from octopii.errors import (
     OutcomeUnknown,
     RefusedError,
     Rejected,
+    ResultNotKept,
     UnknownFormatError,
     WalrusError,
 )
@@ -35,6 +36,7 @@ EXCEPTIONS: Final[tuple[tuple[type[OctopiiError], int], ...]] = (
     (RefusedError, EXIT_REFUSED),
     (LockUnavailable, EXIT_UNAVAILABLE),
     (NotApplied, EXIT_NOT_APPLIED),
+    (ResultNotKept, EXIT_FAILED),
     (Rejected, EXIT_REJECTED),
     (CorruptLogError, EXIT_CORRUPT),
     (UnknownFormatError, EXIT_CORRUPT),

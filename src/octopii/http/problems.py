@@ -47,9 +47,9 @@ RETRY_AFTER_SECONDS = 1
 _TRANSIENT_STATUSES = (HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE)
 
 _STATUSES: tuple[tuple[type[OctopiiError], HTTPStatus], ...] = (
+    (ResultNotKept, HTTPStatus.GONE),
     (Rejected, HTTPStatus.CONFLICT),
     (OutcomeUnknown, HTTPStatus.GATEWAY_TIMEOUT),
-    (ResultNotKept, HTTPStatus.GONE),
     (IdempotencyKeyReused, HTTPStatus.UNPROCESSABLE_ENTITY),
     (TooLarge, HTTPStatus.REQUEST_ENTITY_TOO_LARGE),
     (DiskFull, HTTPStatus.INSUFFICIENT_STORAGE),
@@ -103,14 +103,14 @@ class Problem(Exception):
 def problem_from_error(error: OctopiiError) -> Problem:
     """Return the problem for an exception of a call."""
     status = next(status for kind, status in _STATUSES if isinstance(error, kind))
-    outcome: Outcome = (
-        "not_applied"
-        if isinstance(error, NotApplied)
-        else "rejected"
-        if isinstance(error, Rejected)
-        else "outcome_unknown"
-    )
+    outcome: Outcome = "outcome_unknown"
     name, wait = type(error).__name__, error.retry_after if isinstance(error, Overloaded) else None
+    if isinstance(error, ResultNotKept):  # for a result that is too large, it is a subclass that is also `Rejected`
+        name = ResultNotKept.__name__
+    elif isinstance(error, NotApplied):
+        outcome = "not_applied"
+    elif isinstance(error, Rejected):
+        outcome = "rejected"
     if isinstance(error, CommandError) and error.encoded_error is not None:
         name = error.encoded_error[0].removeprefix("octopii.errors.")  # see typed/calls/unlisted_errors.py
     problem = Problem(status, str(error) or name, outcome=outcome, error=name)
