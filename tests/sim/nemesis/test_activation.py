@@ -16,7 +16,9 @@ from tests.sim.specimens import NextStock, Restocking, Stock
 def test_the_upgrade_of_the_default_state_machine_raises_the_cluster_version(first, caplog):
     """Its nodes begin as any earlier release, so the activation follows their restarts."""
     caplog.set_level("INFO", "octopii.node")
-    plans = (create_plan(seed, "upgrade", members=3) for seed in range(100))
+    plans = (create_plan(seed, "upgrade", members=3) for seed in range(1000))
+    # The nemesis leaves out an upgrade that is due during a rolling restart.
+    plans = (plan for plan in plans if all(fault.kind != "rolling restart" for fault in plan.faults))
     seed = next(plan.seed for plan in plans if first_cluster_version(plan) == first)
     assert Simulation(KvStateMachine, seed=seed, profile="upgrade", members=3).run().verdict == "linearizable"
     before, found, _ = caplog.text.partition(f"is activating cluster version {CLUSTER_VERSION}")
