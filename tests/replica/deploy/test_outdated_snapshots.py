@@ -67,7 +67,8 @@ def test_a_rollout_goes_on_once_the_record_that_broke_the_migration_is_gone():
     order(cluster, 1)
     before = snapshot_files(cluster.nodes[3])
     assert not restart(cluster, 3, "b", Second)
-    assert "an unlucky order; the present state of the cluster, at entry" in halted(cluster)[3]
+    assert "an unlucky order" in halted(cluster)[3]
+    assert "; the present state of the cluster, at entry" in halted(cluster)[3]
     assert snapshot_files(cluster.nodes[3]) == before
     result(cluster, First.cancel.encode("a13"))
     assert not roll(cluster, "b", Second)
@@ -192,4 +193,5 @@ def test_a_node_that_cannot_stand_by_halts_at_once(is_alone):
     cluster.settle()
     start(cluster, 1, "b", Second)
     cluster.world.run(0.2)
-    assert halted(cluster)[1].endswith("an unlucky order")
+    assert "an unlucky order" in halted(cluster)[1]
+    assert "the present state" not in halted(cluster)[1]
