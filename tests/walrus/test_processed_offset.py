@@ -1,8 +1,12 @@
 """The offset below which all readers have finished, and the recipe of docs/walrus.md that trims to it."""
 
+import contextlib
+import itertools
+
 import msgspec
 import pytest
 
+from octopii.errors import LogFull
 from octopii.sim.filesystem import MemoryFileSystem, survive_all, survive_none
 from octopii.walrus import AtLeastOnce, StrictlyAtOnce, TopicStats, Walrus
 from tests.documents import blocks
@@ -108,3 +112,18 @@ def test_processed_offset_is_optional_and_the_last_field():
     """A program may build the statistics from the other fields, and finds these at their positions."""
     stats = TopicStats(name="t", first_offset=1, next_offset=3, synced_offset=2, bytes=9, blocks=4, cursors={})
     assert msgspec.structs.astuple(stats) == ("t", 1, 3, 2, 9, 4, {}, 0)
+
+
+def test_the_first_read_of_a_cursor_needs_no_room(disk):
+    """Under `AtLeastOnce` no save is due yet, so the read succeeds even if the blocks for cursors are used up."""
+    log = open_log(disk, AtLeastOnce(100))
+    disk.faults.capacity = disk.used_bytes()
+    with contextlib.suppress(LogFull):
+        while True:
+            log.append("filler", bytes(10_000))
+    with contextlib.suppress(LogFull):
+        for number in itertools.count():
+            log.commit("orders", 0, cursor=f"{number:0200}")
+    assert read(log, "b" * 220) == list(range(10))
+    disk.faults.capacity = None
+    log.close()

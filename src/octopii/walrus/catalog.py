@@ -14,6 +14,7 @@ before it, so that reading all of it on opening stays cheap.
 call has shown to be processed, after every n of them.
 """
 
+import contextlib
 import struct
 from typing import Final
 
@@ -232,14 +233,18 @@ class Cursors:
         # Whoever reads on has processed what the last read returned. What this one returns can still get lost.
         cursor.processed = max(cursor.offset, topic.trim_offset) if self._reads_again else offset
         cursor.offset = offset
-        # A new cursor is saved at once. If a crash lost it, `processed_offset` would no longer wait for its reader.
-        if not is_saved(cursor) or cursor.processed - max(cursor.saved, topic.trim_offset) >= self._every:
-            try:
+        try:
+            if cursor.processed - max(cursor.saved, topic.trim_offset) >= self._every:
                 self._catalog.save(topic, name, cursor.processed)
-            except BaseException:
-                # The caller gets an error instead of the entries, so they were not read.
-                cursor.offset, cursor.processed = before
-                raise
+            elif not is_saved(cursor):
+                # If a crash lost a new cursor, `processed_offset` would no longer wait for its reader. The read itself
+                # does not need this record, so a full disk leaves it to the next read.
+                with contextlib.suppress(LogFull):
+                    self._catalog.save(topic, name, cursor.processed)
+        except BaseException:
+            # The caller gets an error instead of the entries, so they were not read.
+            cursor.offset, cursor.processed = before
+            raise
 
     def commit(self, topic: Topic, name: str, offset: int) -> None:
         """Set a cursor, and save it."""
