@@ -2,12 +2,13 @@
 
 import json
 import pickle  # noqa: TID251  (users write their snapshots with it)
+import re
 
 import pytest
 
 from octopii import StateMachine
 from octopii.machines import CompositeStateMachine, InstrumentedStateMachine
-from octopii.testing import check_determinism
+from octopii.testing import ManualClock, check_determinism
 from octopii.version import KEPT_CLOCK_VERSION
 from octopii.wire.requests import ForceSnapshot
 from tests.replica.deploys import deploy, halted, result, running, take_snapshots, warnings
@@ -56,6 +57,11 @@ class DeletesClock(Visits):
 class AllAsJson(Visits):
     def snapshot(self):
         return json.dumps(vars(self)).encode()
+
+
+class AllAsNestedJson(Visits):
+    def snapshot(self):
+        return json.dumps(self, default=lambda value: value.__dict__).encode()
 
 
 class AllPickled(Visits):
@@ -123,7 +129,7 @@ def test_a_clock_that_was_saved_as_text_is_replaced_in_an_older_cluster_too():
     assert visit(restored(ClockAsText, KEPT_CLOCK_VERSION - 1))[2] > 0
 
 
-@pytest.mark.parametrize("program", [AllAsJson, AllPickled, AllPickledLater])
+@pytest.mark.parametrize("program", [AllAsJson, AllAsNestedJson, AllPickled, AllPickledLater])
 def test_a_snapshot_with_the_clock_fails_with_advice(program):
     """The node names the clock and the remedy, which `Visits` follows."""
     cluster = running(program, cluster_version=KEPT_CLOCK_VERSION)
@@ -132,7 +138,7 @@ def test_a_snapshot_with_the_clock_fails_with_advice(program):
     assert ADVICE in cluster.nodes[1].replica.snapshots.snapshotter.error
 
 
-@pytest.mark.parametrize("program", [AllAsJson, AllPickled, AllPickledLater])
+@pytest.mark.parametrize("program", [AllAsJson, AllAsNestedJson, AllPickled, AllPickledLater])
 def test_check_determinism_gives_the_same_advice(program):
     """A snapshot that would fail on a node fails in the check too."""
     with pytest.raises((TypeError, AttributeError, pickle.PicklingError), match=ADVICE):
@@ -142,3 +148,26 @@ def test_check_determinism_gives_the_same_advice(program):
 def test_check_determinism_accepts_a_replaced_dict():
     """The check keeps the clock as a node does."""
     check_determinism(Visits, [b"a", b"b", b"c"], other_processes=False)
+
+
+def test_the_advised_snapshot_leaves_out_the_scratch_directory():
+    """Otherwise a member that restores it would use the directory of the member that has written it."""
+    with pytest.raises(TypeError) as raised:
+        check_determinism(AllAsJson, [b"a"], other_processes=False)
+    (advised,) = re.findall(r"\{.*\}", raised.value.__notes__[0])
+    visits = Visits()
+    visits.use_clock(ManualClock())
+    assert visits.scratch_dir
+    assert eval(advised, {"self": visits}) == {"count": 0}
+
+
+def test_a_misspelled_attribute_gets_no_advice_about_the_clock():
+    """The error already names its cause."""
+
+    class Misspelled(Visits):
+        def snapshot(self):
+            return b"%d" % self.cuont
+
+    with pytest.raises(AttributeError, match="cuont") as raised:
+        check_determinism(Misspelled, [b"a"], other_processes=False)
+    assert not hasattr(raised.value, "__notes__")
