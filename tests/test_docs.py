@@ -154,6 +154,13 @@ def _pages_of_the_path(document: str) -> list[str]:
     return [Path(name).stem for name, _ in _LINK.findall("".join(rows))]
 
 
+@pytest.mark.parametrize("document", ["README.md", "docs/index.md", "pyproject.toml"])
+def test_the_pitch_is_the_same_everywhere(document: str) -> None:
+    """A reader gets one answer to what Octopii is, wherever they look first."""
+    text = " ".join((ROOT / document).read_text(encoding="utf-8").split())
+    assert "Python class that survives the loss of a server, with tables, jobs and locks." in text
+
+
 def test_the_path_to_production_is_short() -> None:
     """Its pages count as a whole, with their code and tables."""
     pages = _pages_of_the_path("README.md")
