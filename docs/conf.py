@@ -27,6 +27,7 @@ project = "Octopii"
 author = "the Octopii authors"
 release = __version__
 extensions = ["myst_parser", "sphinx.ext.autodoc"]
+exclude_patterns = ["README.md"]  # repository hosts show it for this folder; the site begins with index.md
 
 html_theme = "furo"
 html_title = f"Octopii {release}"

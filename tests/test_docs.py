@@ -186,7 +186,12 @@ def test_every_page_is_in_the_navigation() -> None:
     """docs/index.md lists every page of docs/, so that readers find it. An orphan only points to another page."""
     listed = (ROOT / "docs/index.md").read_text(encoding="utf-8").splitlines()
     pages = {page.stem for page in ROOT.glob("docs/*.md") if "\norphan: true\n" not in page.read_text(encoding="utf-8")}
-    assert pages - {"index", *listed} == set()
+    assert pages - {"index", "README", *listed} == set()
+
+
+def test_the_folder_of_the_manual_leads_to_the_overview() -> None:
+    """Repository hosts show docs/README.md, which is no page of the site."""
+    assert ("index.md", "") in _LINK.findall((ROOT / "docs/README.md").read_text(encoding="utf-8"))
 
 
 def test_the_walk_through_the_tree_names_only_what_is_there() -> None:
