@@ -92,6 +92,9 @@ class Mismatches:
         filtered: set[str] = set()
         unfiltered: set[str] = set()
         for name, identity, _ in counts:
+            # A comparison with 0 counts as a filter only if the same value was also compared with None or "", by `in`,
+            # `==` or `!=`. `is` cannot be seen, so `value is not None and value != 0` is taken for a mistake. The rule
+            # also hides a real mistake, as in `status not in (None, "") and status == 0`.
             # Each pass through a filter excuses one comparison, so that a later `status == 0` is still a mistake.
             passes = max(counts[name, identity, None], counts[name, identity, ""])
             if counts[name, identity, 0] > passes:
