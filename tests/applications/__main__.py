@@ -2,7 +2,22 @@
 
     python -m tests.applications [APPLICATION ...]
 
-docs/applications.md describes the runs. Their output stays in build/applications.
+docs/applications.md has the results. The output of each run stays in build/applications.
+
+- Migrations run on an SQLite file and on three nodes. Afterwards, each table has to have the same definition, indexes
+  and number of rows in both. Optuna starts from a database of its release 0.9, and JupyterHub from a few tables that
+  stand in for its oldest schema. peewee runs ten migrations of ours, each with and without a transaction.
+- Scenarios are short programs that call an application's Python API, on a file and on three nodes. Each step has to
+  have the same result, and the tables are compared afterwards. They start no web server.
+- Django's tests run on a file, and on the single node that Django's test runner starts. Most of them roll back their
+  transaction.
+- Tests for SQLAlchemy create many databases, in files and in memory. In the run on Octopii, a plugin gives their
+  `sqlite://` URLs Octopii's dialect, and starts a single node for each database. Optuna's tests for database servers
+  use `octopii://` and three nodes.
+
+The target fails if less than 99.5 % of an application's outcomes agree, or if a test fails only on Octopii and that
+page does not name it. The applications run in a network namespace that has only a loopback interface. MLflow's
+telemetry is turned off.
 """
 
 import os

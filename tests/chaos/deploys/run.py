@@ -1,4 +1,8 @@
-"""One run with everything at once: deploys under kills, with a class, SQL, jobs and locks, and then restores."""
+"""One run with everything at once: deploys under kills, with a class, SQL, jobs and locks, and then restores.
+
+Three nodes have a typed class beside SQL, a worker, locks and an archive. An operator deploys, goes back, aborts a
+deploy, brings in a third program, and replaces all nodes at once.
+"""
 
 import asyncio
 import contextlib

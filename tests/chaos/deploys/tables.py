@@ -1,4 +1,8 @@
-"""A class with tables under kills, full disks and deploys, and then a cluster that is restored from its archive."""
+"""A class with tables under kills, full disks and deploys, and then a cluster that is restored from its archive.
+
+Its commands fail at each step, catch errors and call each other, beside SQL clients. Fields, rows and jobs must agree
+with each other and with every result.
+"""
 
 import asyncio
 import contextlib
