@@ -14,6 +14,7 @@ from octopii.http.admission import SMALL_RESPONSE_BYTES, Quota, Room
 from octopii.http.messages import Response
 from octopii.http.problems import Problem
 
+# A result is expected to be as large as the recent ones of its method, so suddenly larger ones can exceed the limits.
 MAX_COMPUTING_BYTES = 32 << 20
 """Maximum expected size of the results that one source computes at the same time."""
 

@@ -30,6 +30,7 @@ from octopii.replica.snapshot.progress import ProgressTimer
 from octopii.wire.entries import EntryItem, NameProgram, SetHold, SetPrecopy, SwitchProgram
 from octopii.wire.peer_messages import DeployStatus
 
+# The switch fails if a load takes longer. A pre-copy adds two more such periods, and commands wait during the second.
 HOLD_SECONDS = 10.0
 """Seconds that standbys have to load the state once they have received it, apart from `HOLD_LOADS`."""
 

@@ -113,6 +113,9 @@ class Callers:
         """Forget all callers."""
         self._fates.clear()
 
+    # Threads whose calls have never overlapped could all belong to one transaction, and so could a caller that rolls
+    # back without having run a statement. A commit can then succeed although writes of its caller were dropped, or
+    # raise for writes that another caller has committed.
     def tells_apart(self, transaction: OpenTransaction | None) -> bool:
         """Whether the current caller speaks only for its own writes, and other callers will end theirs."""
         if self.is_concurrent:

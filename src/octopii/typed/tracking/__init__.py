@@ -24,5 +24,11 @@ Between two commands:
 2. The hash of each node depends only on its contents, not on the writes that led to them. So a restored replica, and a
    program that was refactored, report the same differences of hashes as the others.
 
+A write usually costs the same in a large state as in a small one. These cost time in proportion to the size of a value:
+
+- the first ordered use of a set, and the first removal from a dict, after a start;
+- the first write to a nested container while a snapshot is being written;
+- `pop` on a set that the same command has stored, and moving a value of a recursive type.
+
 Attributes of nodes begin with an underscore, because users hold containers. They are shared within this package.
 """
