@@ -76,6 +76,8 @@ def _link_from_included_pages(_app: Sphinx, _path: Path, _page: str, source: lis
     """Do the same for links from the changelog to such pages. The directive `include` then removes "docs/"."""
     for path in ("bench/README.md", "examples/metering/README.md"):
         source[0] = source[0].replace(f"]({path}", f"](docs/{INCLUDED[path]}")
+    # The index of the examples is no page of the site, so only the text of a link to it remains.
+    source[0] = re.sub(r"\[([^]]+)]\(examples/README\.md\)", r"\1", source[0])
 
 
 def _add_help_of_commands(_app: Sphinx, page: str, source: list[str]) -> None:
