@@ -22,6 +22,8 @@ from tests.sql.member import execute
 TEXTS = [b"", b"ann", b"a,b", b"two\nlines", b"a\rb", "é\u2028".encode(), b"\xff"]
 COMMANDS = {
     "Counters": [b"ADD %b 2" % text for text in TEXTS],
+    "Counter": [b"5", b"-2"],
+    "TaskQueue": [*(b"SUBMIT %b" % text for text in TEXTS), b"CLAIM ann", b"CLAIM bob", b"COMPLETE ann 1"],
     "Words": TEXTS,
     "Names": TEXTS,
     "Ledger": TEXTS,
