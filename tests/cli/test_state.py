@@ -81,7 +81,7 @@ def test_a_class_with_tables_shows_its_fields_and_says_where_the_rows_are(tmp_pa
     with BlockingNode(config_for(tmp_path), Sales()) as node:
         ran = invoke("state", "--cluster", node.address, "--state-machine", f"{__name__}:Sales")
     assert strict(ran.stdout) == {"total": 0}
-    assert b"read them with octopii sql" in ran.stderr
+    assert b"octopii sql reads them" in ran.stderr
 
 
 def test_a_composite_is_shown_by_part(tmp_path):
