@@ -154,7 +154,17 @@ def _pages_of_the_path(document: str) -> list[str]:
     return [Path(name).stem for name, _ in _LINK.findall("".join(rows))]
 
 
-@pytest.mark.parametrize("document", ["README.md", "docs/index.md", "pyproject.toml"])
+@pytest.mark.parametrize(
+    "document",
+    [
+        "README.md",
+        "docs/index.md",
+        "pyproject.toml",
+        "CITATION.cff",
+        "src/octopii/__init__.py",
+        "src/octopii/cli/app.py",
+    ],
+)
 def test_the_pitch_is_the_same_everywhere(document: str) -> None:
     """A reader gets one answer to what Octopii is, wherever they look first."""
     text = " ".join((ROOT / document).read_text(encoding="utf-8").split())
