@@ -3,11 +3,13 @@
 import msgspec
 import pytest
 
+from octopii.machines import KvStateMachine
 from octopii.sim.world.client import SimulatedClient
 from octopii.sim.world.node import Observer
 from octopii.wire.handshake import RefusalKind, check_hello, hash_names
 from tests.replica.cluster.member_lists import LONG, STAGING, A, B, C, D, listed_cluster, restart_as
 from tests.replica.clusters import Cluster
+from tests.replica.deploys import add_learner, result
 
 
 @pytest.mark.slow
@@ -53,6 +55,26 @@ def test_all_members_with_ids_may_move_at_once():
         restart_as(node, addresses[node.id], peers={at: each for at, each in addresses.items() if at != node.id})
     cluster.recover()
     assert [each.address for each in cluster.leader.replica.membership.members.by_id.values()] == STAGING
+
+
+@pytest.mark.slow
+def test_voters_that_have_moved_together_reach_a_learner_after_another_restart():
+    """Only their log has its address, and they do not dial that at their first start."""
+    cluster = Cluster(1)
+    voters, addresses = [*cluster.nodes.values()], dict(enumerate(STAGING, 1))
+    result(cluster, b"SET a b")
+    add_learner(cluster, 4, KvStateMachine, "")
+    cluster.world.run(LONG)
+    for node in voters:
+        restart_as(node, addresses[node.id], peers={at: each for at, each in addresses.items() if at != node.id})
+    cluster.world.run(2 * LONG)
+    learner = cluster.nodes[4].replica.raft
+    assert learner.last_index < cluster.wait_for_leader().replica.raft.last_index
+    for node in voters:
+        node.stop()
+        node.start()
+        cluster.world.run(LONG)
+    assert learner.last_index == cluster.wait_for_leader().replica.raft.last_index
 
 
 @pytest.mark.slow_variants

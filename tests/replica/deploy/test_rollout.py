@@ -107,6 +107,31 @@ def test_going_back_stops_at_the_second_node_if_the_first_has_missed_the_use_of_
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("kills", [False, True])
+def test_going_back_succeeds_once_the_new_field_is_reset(kills):
+    """The node that has halted gets the new code again, as the manual advises."""
+
+    class Shop(PROGRAMS["b"]):
+        visits: int = 0
+
+        @command
+        def set_visits(self, visits: int) -> None:
+            self.visits = visits
+
+    cluster = started()
+    assert not roll(cluster, "b", Shop)
+    result(cluster, Shop.set_visits.encode(1))
+    cluster.settle()
+    assert roll(cluster, "a", kills=kills) == 3
+    assert restart(cluster, 3, "b", Shop, kills=kills)
+    result(cluster, Shop.set_visits.encode(0))
+    cluster.settle()
+    assert not roll(cluster, "a", kills=kills)
+    order(cluster, 1)
+    assert [listed(cluster, each) for each in cluster.nodes] == [["a50", "a1"]] * 3
+
+
+@pytest.mark.slow
 def test_a_rollout_that_is_aborted_before_the_switch_changes_nothing():
     """A standby stores nothing that its migration has made."""
     cluster = started()
