@@ -2,6 +2,7 @@
 
 import json
 import stat
+import subprocess
 from collections.abc import Callable
 from pathlib import Path
 from unittest.mock import Mock
@@ -14,6 +15,7 @@ from octopii.cli.certs import certs
 from octopii.net.certificates import read_hosts
 from tests.cli.processes import invoke, one_line
 from tests.node.authorities import ODD_NAMES, ROOT, Issued
+from tests.support.processes import OCTOPII, TIMEOUT_SECONDS
 
 
 def test_certificates_are_made_and_named(tmp_path: Path) -> None:
@@ -178,3 +180,22 @@ def test_init_does_not_blame_the_name_for_other_errors(tmp_path: Path, monkeypat
     error = ValueError("a new rule of the library")
     monkeypatch.setattr("octopii.net.certificates.create_authority", Mock(side_effect=error))
     assert CliRunner().invoke(certs, ["init", "--dir", str(tmp_path)]).exception is error
+
+
+@pytest.mark.slow
+def test_a_renewal_that_cannot_write_keeps_the_certificate(tmp_path: Path) -> None:
+    """A limit on the size of files stands for a full disk. With room again, the same command succeeds."""
+    invoke("certs", "init", "--dir", tmp_path)
+    invoke("certs", "issue", "node-1", "--dir", tmp_path)
+    earlier = (tmp_path / "node-1.pem").read_bytes()
+    renew = ["certs", "renew", "node-1", "--dir", str(tmp_path)]
+
+    without_room = ["sh", "-c", 'ulimit -f 0 && exec "$@"', "sh", OCTOPII, *renew]
+    failed = subprocess.run(without_room, capture_output=True, check=False, timeout=TIMEOUT_SECONDS)
+    assert (tmp_path / "node-1.pem").read_bytes() == earlier
+    assert failed.returncode == 2
+    assert one_line(failed).endswith(".pem: File too large")
+
+    assert invoke(*renew).returncode == 0
+    assert (tmp_path / "node-1.pem").read_bytes() != earlier
+    assert [path.read_bytes() for path in (tmp_path / "replaced").iterdir()] == [earlier]

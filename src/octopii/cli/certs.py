@@ -60,6 +60,20 @@ def _write(path: Path, data: bytes, *, secret: bool) -> None:
         fail(f"cannot write {path}: {error.strerror}", EXIT_USAGE)
     with os.fdopen(descriptor, "wb") as file:
         file.write(data)
+        file.flush()
+        os.fsync(file.fileno())
+
+
+def _replace(path: Path, data: bytes) -> None:
+    """Write a public file in one step. Nodes and clients may read it at any time, and a failure keeps what it held."""
+    from octopii.walrus.filesystem import RealFileSystem
+
+    try:
+        with unfinished_file(path, replace=True) as partial:
+            _write(Path(partial), data, secret=False)
+    except OSError as error:
+        fail(f"cannot write {path}: {error.strerror}", EXIT_USAGE)
+    RealFileSystem().sync_directory(str(path.parent))
 
 
 def _write_pair(directory: Path, name: str, certificate: bytes, key: bytes, *, as_json: bool) -> None:
@@ -156,8 +170,9 @@ def renew(
         earlier = _read_certificate(path)
         role = None if is_node_certificate_name(name) else role_from_units(earlier.units)
         certificate, _ = _sign(directory, name, role, days=days, own_key=key, hosts=read_hosts(path.read_bytes()))
-        _set_aside(directory, name)  # the earlier one is still valid, so `revoke` has to know it
-        _write(path, certificate, secret=False)
+        # The earlier one is still valid, so `revoke` has to find it. It is copied, because it may be in use here.
+        _replace(_path_when_replaced(path), _read(path))
+        _replace(path, certificate)
     _print_paths({name: directory / f"{name}.pem" for name in names}, as_json=as_json)
 
 
@@ -169,7 +184,6 @@ def revoke(names: NamesArgument, directory: DirectoryOption = Path("certs"), as_
     themselves, and end the connections of these nodes and clients.
     """
     from octopii.net import certificates
-    from octopii.walrus.filesystem import RealFileSystem
 
     found = {
         name: [path for path in _issued(directory) if _read_certificate(path).common_name == name] for name in names
@@ -184,15 +198,12 @@ def revoke(names: NamesArgument, directory: DirectoryOption = Path("certs"), as_
     except (ValueError, TypeError) as error:
         fail(f"cannot use the authority in {directory}: {error}", EXIT_USAGE)
     path = directory / "ca.pem"
-    with unfinished_file(path, replace=True) as partial, open(partial, "wb") as file:
-        file.write(revoked)
-        file.flush()
-        os.fsync(file.fileno())
-    RealFileSystem().sync_directory(str(directory))
+    _replace(path, revoked)
     for name in names:
         (directory / f"{name}.key").unlink(missing_ok=True)
-        if (directory / f"{name}.pem").exists():
-            _set_aside(directory, name)
+        certificate = directory / f"{name}.pem"
+        if certificate.exists():
+            certificate.rename(_path_when_replaced(certificate))
     _print_paths({"authority": path}, as_json=as_json)
 
 
@@ -231,11 +242,11 @@ def show(directory: DirectoryOption = Path("certs"), as_json: JsonOption = False
     table_console().print(table)
 
 
-def _set_aside(directory: Path, name: str) -> None:
-    """Move a certificate to the directory of those that are no longer in use."""
-    path = directory / f"{name}.pem"
-    (directory / REPLACED).mkdir(exist_ok=True)
-    path.rename(directory / REPLACED / f"{name}-{_read_certificate(path).serial:x}.pem")
+def _path_when_replaced(path: Path) -> Path:
+    """Return where a certificate is kept once it is no longer in use. Creates that directory."""
+    replaced = path.parent / REPLACED
+    replaced.mkdir(exist_ok=True)
+    return replaced / f"{path.stem}-{_read_certificate(path).serial:x}.pem"
 
 
 def _issued(directory: Path) -> list[Path]:
