@@ -154,7 +154,8 @@ def test_the_advised_snapshot_leaves_out_the_scratch_directory():
     """Otherwise a member that restores it would use the directory of the member that has written it."""
     with pytest.raises(TypeError) as raised:
         check_determinism(AllAsJson, [b"a"], other_processes=False)
-    (advised,) = re.findall(r"\{.*\}", raised.value.__notes__[0])
+    notes = "\n".join(raised.value.__notes__)  # on newer Pythons, `json` adds a note of its own
+    (advised,) = re.findall(r"\{.*\}", notes)
     visits = Visits()
     visits.use_clock(ManualClock())
     assert visits.scratch_dir
