@@ -168,10 +168,11 @@ def renew(
     for name in names:
         path, key = directory / f"{name}.pem", _read(directory / f"{name}.key")
         earlier = _read_certificate(path)
+        earlier_bytes = _read(path)
         role = None if is_node_certificate_name(name) else role_from_units(earlier.units)
-        certificate, _ = _sign(directory, name, role, days=days, own_key=key, hosts=read_hosts(path.read_bytes()))
+        certificate, _ = _sign(directory, name, role, days=days, own_key=key, hosts=read_hosts(earlier_bytes))
         # The earlier one is still valid, so `revoke` has to find it. It is copied, because it may be in use here.
-        _replace(_path_when_replaced(path), _read(path))
+        _replace(_path_when_replaced(path), earlier_bytes)
         _replace(path, certificate)
     _print_paths({name: directory / f"{name}.pem" for name in names}, as_json=as_json)
 
