@@ -82,7 +82,9 @@ def test_a_node_exits_only_while_the_present_state_does_not_load_and_a_lost_host
             third.spawn()
             assert third.process.wait(TIMEOUT_SECONDS) == 2
             third.close()
-            assert re.search("an unlucky order.*; the present state of the cluster", third.log)
+            failed_line = re.escape('`assert "a13" not in state["orders"], "an unlucky order"`')
+            cause = rf"an unlucky order\. It failed at {failed_line} \(.*/shop\.py:\d+\)"
+            assert re.search(f"{cause}; the present state of the cluster", third.log)
             assert cluster.request(1, "POST", "/v1/call/cancel", "{}")[0] == 200
             cluster.servers[1].end(signal.SIGKILL)
             cluster.servers[2].process.send_signal(signal.SIGSTOP)
