@@ -52,7 +52,7 @@ def test_the_timer_is_set_again_after_the_host_has_slept(
             call = asyncio.ensure_future(client.query(b"GET key"))
             await dialling.wait()
             slept, driver = 3600.0, client._started()
-            driver._turn()
+            driver._run_pass()
             assert driver._timer is not None
             assert driver._timer.when() < driver.loop.time() + 0.01
             with pytest.raises(NoLeader):

@@ -145,7 +145,7 @@ def test_no_sync_begins_once_a_node_is_stopping(tmp_path: Path, monkeypatch: pyt
         def one_more_turn() -> None:
             assert driver.replica.leadership.is_leader
             driver.replica.calls.proposals.propose_system(Compact())
-            driver.turn()
+            driver.run_pass()
             late.set()
 
         def stop(thread: ApplyThread) -> None:

@@ -18,7 +18,7 @@ LARGE = bytes(100_000)
 @pytest.mark.parametrize("is_in_process", [False, True])
 def test_a_turn_of_a_node_delivers_a_limited_number_of_bytes(tmp_path, monkeypatch, is_in_process):
     """Every watch gets its change all the same."""
-    turns, turn, reply = [0], NodeDriver.turn, NodeDriver._reply
+    turns, turn, reply = [0], NodeDriver.run_pass, NodeDriver._reply
 
     def count_turn(driver):
         turns.append(0)
@@ -28,7 +28,7 @@ def test_a_turn_of_a_node_delivers_a_limited_number_of_bytes(tmp_path, monkeypat
         turns[-1] += sum(len(each.result) for _, each in replies if isinstance(each, Event))
         return reply(driver, replies)
 
-    monkeypatch.setattr(NodeDriver, "turn", count_turn)
+    monkeypatch.setattr(NodeDriver, "run_pass", count_turn)
     monkeypatch.setattr(NodeDriver, "_reply", count_bytes)
 
     async def first_value(client, after):

@@ -56,7 +56,7 @@ def test_a_turn_closes_the_clients_of_a_node_that_has_joined_a_cluster() -> None
     """The sync of the new cluster's first entries begins in the same turn."""
     recorder = Recorder()
     recorder.replica.tick(0.1, 10**8)
-    recorder.driver.turn()
+    recorder.driver.run_pass()
     assert recorder.calls == ["close unwanted"]
     assert recorder.driver.is_syncing
     assert len(recorder.syncs) == 1
@@ -65,7 +65,7 @@ def test_a_turn_closes_the_clients_of_a_node_that_has_joined_a_cluster() -> None
 def test_a_stop_accepts_nothing_more_before_it_waits_for_the_disk() -> None:
     """The data directory is closed at the end, and another process can open it."""
     recorder = Recorder()
-    recorder.driver.turn()
+    recorder.driver.run_pass()
     recorder.stop()
     assert recorder.calls == ["disconnect", "until True", "finish work"]
     assert recorder.driver.is_stopped
@@ -76,7 +76,7 @@ def test_a_stop_leaves_the_log_open_while_its_disk_hangs() -> None:
     """Closing it would need the disk. The next start recovers as after a crash."""
     recorder = Recorder()
     recorder.replica.tick(0.1, 10**8)
-    recorder.driver.turn()
+    recorder.driver.run_pass()
     recorder.stop()
     assert recorder.calls[-2:] == ["until False", "finish work"]
     assert recorder.replica.availability.refusal is None

@@ -8,7 +8,7 @@ import pytest
 from octopii.sim.nemesis.rebuilding import create_backup
 from octopii.sql import SqliteStateMachine
 from octopii.sql.engine.changes import RowChanges
-from octopii.sql.engine.refusals import Refusals
+from octopii.sql.engine.restrictions import Restrictions
 from octopii.sql.messages import (
     Applied,
     Commit,
@@ -167,7 +167,7 @@ def test_the_hash_changes_no_result_and_does_not_depend_on_restores():
 def test_the_cost_is_one_call_for_each_changed_row(monkeypatch):
     """Other rows cost nothing, and SQLite still empties a table without visiting its rows."""
     calls = []
-    for owner, name in (RowChanges, "_on_row"), (Refusals, "_on_row"):
+    for owner, name in (RowChanges, "_on_row"), (Restrictions, "_on_row"):
         monkeypatch.setattr(owner, name, lambda self, *_: calls.append(type(self)))
     member = counting(CREATE, "INSERT INTO setting SELECT value FROM json_each('[1, 2, 3, 4, 5]')")
     calls.clear()

@@ -21,7 +21,7 @@ _Extension = TypeVar("_Extension", bound=x509.ExtensionType)
 
 
 @contextmanager
-def _refusals_as_value_errors() -> Iterator[None]:
+def _as_value_errors() -> Iterator[None]:
     """`cryptography` refuses some files that OpenSSL accepts, and not all of its errors for that are a `ValueError`."""
     try:
         yield
@@ -29,7 +29,7 @@ def _refusals_as_value_errors() -> Iterator[None]:
         raise ValueError(str(error)) from error
 
 
-@_refusals_as_value_errors()
+@_as_value_errors()
 def read_fields(der: bytes) -> CertificateFields:
     """Return what a certificate states. Raises `ValueError`."""
     certificate = x509.load_der_x509_certificate(der)
@@ -69,7 +69,7 @@ def revoked_certificates(revocation_lists: Iterable[bytes]) -> frozenset[tuple[s
     return frozenset((issuer, revoked.serial_number) for each, issuer in lists for revoked in each)
 
 
-@_refusals_as_value_errors()
+@_as_value_errors()
 def _load_revocation_list(der: bytes) -> x509.CertificateRevocationList:
     loaded = x509.load_der_x509_crl(der)
     _ = loaded.issuer  # a name is parsed when it is first used
@@ -97,7 +97,7 @@ def find_fault(der: bytes, now: float, *, is_node: bool) -> str:
         return ""
 
 
-@_refusals_as_value_errors()
+@_as_value_errors()
 def _find_fault(der: bytes, now: float, *, is_node: bool) -> str:
     certificate = x509.load_der_x509_certificate(der)
     start, end = certificate.not_valid_before_utc.timestamp(), certificate.not_valid_after_utc.timestamp()
@@ -117,7 +117,7 @@ def _find_fault(der: bytes, now: float, *, is_node: bool) -> str:
     return ""
 
 
-@_refusals_as_value_errors()
+@_as_value_errors()
 def read_issuer(der: bytes) -> str:
     """Return the name of a certificate's issuer. Raises `ValueError`."""
     return x509.load_der_x509_certificate(der).issuer.rfc4514_string()
@@ -144,7 +144,7 @@ class Validities(NamedTuple):
     """Why a revocation list cannot be read; empty if all can."""
 
 
-@_refusals_as_value_errors()
+@_as_value_errors()
 def read_validities(
     chain: Sequence[bytes], authorities: Sequence[bytes], revocation_lists: Sequence[bytes]
 ) -> Validities:
@@ -209,7 +209,7 @@ def _load_readable(certificates: Iterable[bytes]) -> list[x509.Certificate]:
     loaded = []
     with warnings.catch_warnings(action="ignore"):
         for der in certificates:
-            with suppress(ValueError), _refusals_as_value_errors():  # if it is needed, the path ends too early
+            with suppress(ValueError), _as_value_errors():  # if it is needed, the path ends too early
                 certificate = x509.load_der_x509_certificate(der)
                 _ = certificate.subject, certificate.issuer  # names are parsed when they are first used
                 loaded.append(certificate)

@@ -10,7 +10,7 @@ from octopii.program.calls import normalize_call
 from octopii.program.cleanup import CleanupCommands
 from octopii.program.code_hash import code_hash, imported_packages
 from octopii.program.shapes import CommandShapes
-from octopii.program.transactional import TransactionalClasses, names_refusals
+from octopii.program.transactional import TransactionalClasses, names_strict_checks
 from octopii.state_machine import StateMachine, find_parts, unwrap
 from octopii.typed import command_table
 from octopii.typed.call_marks import split_checked
@@ -61,7 +61,7 @@ class Program(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def has_replicated_class(self) -> bool:
         """Whether the state machine, or a part of it, derives from `Replicated`."""
-        return any(map(names_refusals, self.transactional))
+        return any(map(names_strict_checks, self.transactional))
 
     def tries_write(self, query: bytes) -> bool:
         """Whether a query is the trial of an SQL write."""

@@ -17,7 +17,7 @@ from octopii.typed.transactional import REPLICATED, ClassKey, class_key, has_rep
 _NOT_REPLICATED = "-Replicated"
 
 
-def names_refusals(name: str) -> bool:
+def names_strict_checks(name: str) -> bool:
     """Whether a declared or pending name stands for the refusals of `Replicated`, and not for the keyword."""
     return name.endswith((REPLICATED, _NOT_REPLICATED))
 

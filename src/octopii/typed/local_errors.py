@@ -52,11 +52,11 @@ def is_local_error(error: BaseException) -> bool:
     """Whether an exception is an error of this host. Ask before the next entry is applied."""
     if isinstance(error, OSError | SystemExit):
         owner = _raising_state_machine(error)
-        return owner is None or not is_active(owner) or not is_refusal(error)
+        return owner is None or not is_active(owner) or not is_input_error(error)
     return _is_host_fault(error) or _is_host_fault_of_sqlite(error.__cause__)  # SQLAlchemy, for one, wraps these
 
 
-def is_refusal(error: BaseException) -> bool:
+def is_input_error(error: BaseException) -> bool:
     """Whether this is an `OSError` or a `SystemExit` that would be a result in a transactional class."""
     owner = _raising_state_machine(error)
     if owner is None or not isinstance(error, OSError | SystemExit):

@@ -9,7 +9,7 @@ import pytest
 
 from octopii import Replicated, TypedStateMachine, command, migrates
 from octopii.sim.nemesis.rebuilding import create_backup
-from octopii.version import CLUSTER_VERSION, REFUSALS_VERSION
+from octopii.version import CLUSTER_VERSION, STRICT_CHECKS_VERSION
 from tests.replica.calls.activation import WRAPPERS, restored
 from tests.replica.deploy.rollouts import active, restart, roll, states
 from tests.replica.deploys import add_learner, deploy, halted, result, running, take_snapshots, warnings
@@ -96,7 +96,7 @@ def test_status_names_the_member_that_holds_up_the_refusals():
 @pytest.mark.slow
 def test_refusals_wait_for_their_cluster_version():
     """An earlier release could not read their name in the log."""
-    cluster = started(Strict, cluster_version=REFUSALS_VERSION - 1)
+    cluster = started(Strict, cluster_version=STRICT_CHECKS_VERSION - 1)
     assert accepts(cluster)
     assert cluster.leader.applier.state.program.transactional.activated == ("Periods",)
 

@@ -134,7 +134,7 @@ def test_queries_behind_a_slow_one_leave_its_work_item():
     [work] = parts.outbox.take(None).work
     queries.on_slow_query(work.token, [b"1"], 1, parts.clock.now, notifies=False)
     failure = Failure(request_id=1, kind=FailureKind.NO_LEADER)
-    queries.turn_away(lambda _: True, failure, includes_stale=True)
+    queries.fail_leaving(lambda _: True, failure, includes_stale=True)
     queries.on_result(QueryResult(work.token, [b"1", b"2", b"3"], None))
     sent = parts.outbox.take(None)
     assert sent.replies == [("quick", QueryReply(1, [b"1"])), ("waiting", failure), ("slow", QueryReply(1, [b"2"]))]

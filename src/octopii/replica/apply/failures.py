@@ -1,7 +1,7 @@
 """The reasons for which the apply thread stops its replica."""
 
 from octopii.errors import CallTimeout, CommandError
-from octopii.program import is_failed_check, is_refusal
+from octopii.program import is_failed_check, is_input_error
 from octopii.replica.apply.state_machine_errors import exception_text
 from octopii.replica.apply.work import FailureCause, LocalFailure
 from octopii.state_machine import StateMachine, unwrap
@@ -15,7 +15,7 @@ def local_failure(index: int, error: BaseException, skip_entries: frozenset[int]
             " (a command must not use a client, because a call to its own cluster waits for that command; in place of "
             "client.enqueue(task, ...), write task.enqueue(...))"
         )
-    elif is_refusal(error):
+    elif is_input_error(error):
         reason += (
             " (such an error is a result only where transactional=True is in effect; in other classes, check the "
             "input or catch the error, and raise CommandError)"

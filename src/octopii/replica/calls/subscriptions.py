@@ -156,7 +156,7 @@ class Subscriptions:
             return
         if request.request_id in known:
             self._remove(known[request.request_id])
-        is_back = self.may_move and self._node.clock.now <= self._next_read  # after `turn_away`
+        is_back = self.may_move and self._node.clock.now <= self._next_read  # after `fail_leaving`
         if not self.by_client and not is_back:
             # Nothing was requested while nobody subscribed.
             self._sent_at = self._fresh_at = self._confirmed_at = self._next_read = self._node.clock.now
@@ -373,7 +373,7 @@ class Subscriptions:
         if refusal is not None:
             self._end_all(self._node.leadership.failure(refusal, 0))
 
-    def turn_away(self, leaves: Callable[[Origin], bool], failure: Failure) -> None:
+    def fail_leaving(self, leaves: Callable[[Origin], bool], failure: Failure) -> None:
         """End the subscriptions that have not begun, if their client leaves. It takes the others along by itself."""
         leaving = set(filter(leaves, self.by_client))
         for subscription in [each for each in self._starting if each.origin in leaving]:

@@ -24,13 +24,13 @@ import msgspec
 import xxhash
 
 from octopii.errors import NoLeader, OctopiiError, VersionNotActive
-from octopii.program import names_refusals
+from octopii.program import names_strict_checks
 from octopii.replica.apply.work import ApplyResult, RestoreResult
 from octopii.replica.calls.proposals import ProposalQueue
 from octopii.replica.calls.result_checks import ResultChecksCoordinator
 from octopii.replica.core.actions import Origin
 from octopii.replica.core.local_node import LocalNode
-from octopii.version import RECEIPTS_VERSION, REFUSALS_VERSION, TRANSACTIONS_VERSION
+from octopii.version import RECEIPTS_VERSION, STRICT_CHECKS_VERSION, TRANSACTIONS_VERSION
 from octopii.wire.entries import ActivateClusterVersion, ActivateVersion, BatchWithConditions
 from octopii.wire.peer_messages import MemberStatus
 from octopii.wire.requests import Propose
@@ -318,8 +318,8 @@ class ClusterUpgrades(UpgradeCoordinator):
         version = self._possible_version()
         all_declare = version >= TRANSACTIONS_VERSION and all(each == self.declared_hash for _, each in programs)
         classes = self.pending if all_declare else ()
-        if version < REFUSALS_VERSION:
-            classes = tuple(name for name in classes if not names_refusals(name))
+        if version < STRICT_CHECKS_VERSION:
+            classes = tuple(name for name in classes if not names_strict_checks(name))
         is_proposed = self._proposed and self._proposed_classes
         if version > max(self.active_version, self._proposed) or (classes and not is_proposed):
             return ActivateClusterVersion(version, classes)
@@ -341,7 +341,9 @@ class ClusterUpgrades(UpgradeCoordinator):
             self._result_checks.on_activating()  # first, because the activation goes to the front of the queue
         self._proposals.propose_system(item)
         if not self._inherited_index:
-            rule = "the base class of" if any(map(names_refusals, item.transactional)) else "transactional=True for"
+            rule = (
+                "the base class of" if any(map(names_strict_checks, item.transactional)) else "transactional=True for"
+            )
             classes = f" and {rule} {', '.join(item.transactional)}" if item.transactional else ""
             text = f"is activating cluster version {item.version}{classes}"
             node.logger.info("%s", text, kind=text)

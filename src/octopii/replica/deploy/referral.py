@@ -77,10 +77,10 @@ class Referral:
 
         leaves = cache(self._ask)  # one decision for all calls of a client
         refusal = node.leadership.failure(node.leadership.no_leader(self._reason), 0)
-        self._calls.proposals.turn_away(leaves, node.leadership.failure(ConnectionLost(self._reason), 0))
-        self._calls.queries.turn_away(leaves, refusal, includes_stale=self._meter.is_stuck_in_command)
-        self._calls.throttle.turn_away(leaves, refusal)
-        self._calls.subscriptions.turn_away(leaves, refusal)
+        self._calls.proposals.fail_leaving(leaves, node.leadership.failure(ConnectionLost(self._reason), 0))
+        self._calls.queries.fail_leaving(leaves, refusal, includes_stale=self._meter.is_stuck_in_command)
+        self._calls.throttle.fail_leaving(leaves, refusal)
+        self._calls.subscriptions.fail_leaving(leaves, refusal)
         for origin, (asked_at, _) in list(self._asked.items()):
             if node.connections.has_left(origin):
                 del self._asked[origin]

@@ -113,10 +113,10 @@ class Converter:
 
 def wrong_class(value: Any, found: Any, declared_type: DeclaredType) -> TypeError:
     """Return the error for a container that equals one of the declared type, but behaves differently."""
-    return declared_type.refusal(value, f"a snapshot would return it as {shown(found)}")
+    return declared_type.type_error(value, f"a snapshot would return it as {shown(found)}")
 
 
 def check_length(container: Any, declared_type: DeclaredType) -> None:
     """Raise `TypeError` if a container is longer or shorter than its type allows."""
     if declared_type.lengths is not None and len(container) not in declared_type.lengths:
-        raise declared_type.refusal(container, f"it may not have {len(container)} items")
+        raise declared_type.type_error(container, f"it may not have {len(container)} items")

@@ -72,7 +72,7 @@ class Tracker:
         """Return what to store for a value of a mutable type."""
         return value
 
-    def refusal(self) -> Exception:
+    def read_only_error(self) -> Exception:
         """Return the error for a write that is not allowed now."""
         if self.is_writable:
             return StateIsReadOnly("only a command can change the state, and only on its own thread")
@@ -173,7 +173,7 @@ class Node:
         """Prepare for a write, or raise an error. Unless the write `is_final`, returns the node's `Change`."""
         tracker = self._tracker
         if not tracker.is_writable or (tracker.thread and tracker.thread != get_ident()):
-            raise tracker.refusal()
+            raise tracker.read_only_error()
         if tracker.snapshots:
             tracker.preserve(self)
         if self._change is not None or (is_final and not self._type.is_rechecked):

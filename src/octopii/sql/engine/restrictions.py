@@ -14,7 +14,7 @@ from octopii.sql.engine.ranking import bm25
 from octopii.sql.flags import FLAGS, QUERY_ONLY
 from octopii.sql.messages import Parameters, Value
 from octopii.sql.tokens import first_word, tokens
-from octopii.version import FEWER_REFUSALS_VERSION, PRAGMAS_VERSION
+from octopii.version import FEWER_RESTRICTIONS_VERSION, PRAGMAS_VERSION
 
 MAX_ROW_ID: Final = 2**63 - 1
 
@@ -64,7 +64,7 @@ _SCHEMA_CHANGES: Final = frozenset({
 })  # fmt: skip
 
 
-class Refusals:
+class Restrictions:
     """Decides what statements may do. `reason` says why the last one was refused, or is empty.
 
     `is_replicated` is for statements that run on every member. Those that only read may also use what differs.
@@ -119,7 +119,7 @@ class Refusals:
         self.wrote_max_row_id = False
         if word == "vacuum":
             self._refuse("VACUUM is refused: SQLite uses free pages again, and a backup can be compacted")
-        only_modifiers = cluster_version >= FEWER_REFUSALS_VERSION
+        only_modifiers = cluster_version >= FEWER_RESTRICTIONS_VERSION
         if _may_use_dates(sql) and _uses_local_time(sql, parameters, only_modifiers=only_modifiers):
             self._refuse("the modifiers 'localtime' and 'utc' are refused: use UTC, and convert it in your program")
 
