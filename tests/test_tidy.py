@@ -18,9 +18,9 @@ def test_the_tree_is_tidy() -> None:
     assert not violations, "\n".join(["", *map(str, violations)])
 
 
-def long_function(lines: int) -> str:
-    """Return a function with a one-line docstring and this many more lines."""
-    return 'def f() -> None:\n    """Work."""\n' + "    pass\n" * (lines - 1)
+def long_function(lines: int, statement: str = "    pass\n") -> str:
+    """Return a function with a docstring and this many lines of code, of which `def` is the first."""
+    return 'def f() -> None:\n    """Work."""\n' + statement * (lines - 1)
 
 
 PLANTED = [
@@ -47,8 +47,8 @@ PLANTED = [
     ("world", "src/octopii/errors.py", "import time\n"),
     # lengths
     ("length", "src/octopii/raft/step.py", long_function(tidy.MAX_FUNCTION_LINES + 1)),
-    # docstrings
-    ("docstrings", "tests/test_node.py", "def test_it() -> None:\n    pass\n"),
+    ("length", "src/octopii/raft/step.py", long_function(tidy.MAX_FUNCTION_LINES + 1, "    pass  # a reason\n")),
+    ("length", "src/octopii/raft/step.py", 'def f():\n    return """\n' + "# text\n" * tidy.MAX_FUNCTION_LINES + '"""'),
     # exports
     ("exports", PACKAGE, "def connect() -> None:\n    pass\n"),
     ("exports", PACKAGE, "LIMIT = 1\n__all__ = []\n"),
@@ -85,7 +85,9 @@ ALLOWED = [
     ("src/octopii/node/node.py", "import asyncio\nimport time\nfrom octopii.replica import Replica\n"),
     ("src/octopii/machines/kv.py", "def f(self) -> float:\n    '''Doc.'''\n    return self.clock.now()\n"),
     ("src/octopii/raft/step.py", long_function(tidy.MAX_FUNCTION_LINES)),
+    ("src/octopii/raft/step.py", long_function(tidy.MAX_FUNCTION_LINES, "\n    # A reason.\n    pass\n")),
     ("src/octopii/client/api/locks.py", "import asyncio\n"),
+    ("tests/node/test_a.py", "def test_a_node_starts():\n    pass\n"),
     (PACKAGE, "LIMIT = 1\n_private = 2\n__all__ = ['LIMIT']\n"),
     ("tests/node/test_a.py", "from tests.mutants.replica import tests_of\nfrom . import cluster\n"),
     ("tests/node/test_a.py", "from aiohttp import test_utils\n"),
