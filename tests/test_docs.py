@@ -204,9 +204,10 @@ def test_the_folder_of_the_manual_leads_to_the_overview() -> None:
     assert ("index.md", "") in _LINK.findall((ROOT / "docs/README.md").read_text(encoding="utf-8"))
 
 
-def test_the_walk_through_the_tree_names_only_what_is_there() -> None:
-    """Every `folder/file.py` in ARCHITECTURE.md exists."""
-    named = set(re.findall(r"`([\w/]+\.py)`", (ROOT / "ARCHITECTURE.md").read_text(encoding="utf-8")))
+@pytest.mark.parametrize("document", ["ARCHITECTURE.md", "docs/where-to-change.md"])
+def test_the_walk_through_the_tree_names_only_what_is_there(document: str) -> None:
+    """Every `folder/file.py` on the page exists."""
+    named = set(re.findall(r"`([\w/]+\.py)`", (ROOT / document).read_text(encoding="utf-8")))
     there = [path.as_posix() for directory in ("src", "tests", "bench") for path in (ROOT / directory).rglob("*.py")]
     assert {name for name in named if not any(path.endswith(f"/{name}") for path in there)} == set()
 
