@@ -196,44 +196,76 @@ def record_from_class(cls: Any, arguments: tuple[Any, ...] = ()) -> Record | Non
 
 
 def default_filler(classes: list[Any], classes_in: Callable[[Any], list[Any]]) -> Callable[[Any], Any] | None:
-    """Return what completes the dataclasses in a decoded value of these classes, in place; None if none needs it.
+    """Return a function that completes the dataclasses in a decoded value, in place; None if no class needs that.
 
-    If the data lacks a field whose default is a class attribute, msgspec does not set it, and later does not encode
-    it. Equal records would then have different digests, depending on the program that wrote their snapshot.
+    If the data lacks a field whose default is a class attribute, msgspec does not set the field, and later does not
+    encode it. Equal records would then have different digests, depending on the program that wrote their snapshot.
+
+    `classes` are all classes that the value's type names, at any depth. `classes_in(hint)` returns the same for the
+    type of one field.
     """
     defaults: dict[type, list[str]] = {}
     hints: dict[type, dict[str, Any]] = {}
     for cls in classes:
-        if isinstance(cls, type) and not issubclass(cls, dict | tuple) and (record := record_from_class(cls)):
+        if not isinstance(cls, type) or issubclass(cls, dict | tuple):
+            continue  # typed dicts and named tuples are searched like any other dict or tuple
+        if record := record_from_class(cls):
             hints[cls] = record.hints
-            if dataclasses.is_dataclass(cls) and cls.__dictoffset__:
-                own = [one for one in dataclasses.fields(cls) if not hasattr(one.default, "__get__")]
-                defaults[cls] = [one.name for one in own if getattr_static(cls, one.name, own) is one.default]
+            defaults[cls] = _fields_with_class_defaults(cls)
     if not any(defaults.values()):
         return None
 
-    def may_lack(cls: type, hint: Any) -> bool:
-        return hasattr(cls, "__parameters__") or any(defaults.get(one) or one is Any for one in classes_in(hint))
+    def may_hold_incomplete_record(cls: type, hint: Any) -> bool:
+        if hasattr(cls, "__parameters__"):
+            return True  # the hints of a generic class do not say what its type variables stand for
+        return any(defaults.get(inner) or inner is Any for inner in classes_in(hint))
 
-    fields = {cls: [name for name, hint in own.items() if may_lack(cls, hint)] for cls, own in hints.items()}
+    # Without this selection, a single default would make each restore walk through every decoded value in Python.
+    fields_to_search = {
+        cls: [name for name, hint in field_hints.items() if may_hold_incomplete_record(cls, hint)]
+        for cls, field_hints in hints.items()
+    }
+    return _filler(defaults, fields_to_search)
 
-    def fill(value: Any) -> Any:
-        values, seen = [value], set()
-        for each in values:  # it grows
-            if (cls := type(each)) in fields:
-                for name in defaults.get(cls, ()):
-                    if name not in each.__dict__:
-                        each.__dict__[name] = getattr(cls, name)
-                if fields[cls] and id(each) not in seen:  # `__post_init__` may have made a cycle
-                    seen.add(id(each))
-                    for name in fields[cls]:
-                        values.append(getattr(each, name, None))
+
+def _fields_with_class_defaults(cls: type) -> list[str]:
+    """Return the fields of a dataclass for which an instance falls back on the class attribute if they are not set."""
+    if not dataclasses.is_dataclass(cls) or not cls.__dictoffset__:
+        return []
+    no_attribute = object()
+    return [
+        field.name
+        for field in dataclasses.fields(cls)
+        if not hasattr(field.default, "__get__")  # with a descriptor, the class attribute is not the field's value
+        if getattr_static(cls, field.name, no_attribute) is field.default
+    ]
+
+
+def _filler(defaults: dict[type, list[str]], fields_to_search: dict[type, list[str]]) -> Callable[[Any], Any]:
+    """Return a function that sets missing fields at any depth of a value, and returns the value.
+
+    Both arguments have an entry for each record class: the fields to set, and the fields that may hold further records.
+    """
+
+    def fill(root: Any) -> Any:
+        pending = [root]
+        searched = set()
+        for value in pending:  # the list grows during the loop
+            cls = type(value)
+            if cls in fields_to_search:
+                for name in defaults[cls]:
+                    if name not in value.__dict__:
+                        value.__dict__[name] = getattr(cls, name)
+                if fields_to_search[cls] and id(value) not in searched:  # `__post_init__` may have made a cycle
+                    searched.add(id(value))
+                    for name in fields_to_search[cls]:
+                        pending.append(getattr(value, name, None))
             elif cls is dict:
-                if not SCALARS.issuperset(map(type, each)):
-                    values += each
-                values += each.values()
-            elif cls is list or isinstance(each, tuple):
-                values += each
-        return value
+                if not SCALARS.issuperset(map(type, value)):  # a key may be a record, too
+                    pending += value
+                pending += value.values()
+            elif cls is list or isinstance(value, tuple):
+                pending += value
+        return root
 
     return fill
