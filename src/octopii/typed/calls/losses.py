@@ -35,38 +35,50 @@ class LossCheck:
         self._check(self._hint, value)
 
     def _check(self, hint: Any, value: Any) -> None:
-        """A value of another type passes: it belongs to another member of a union."""
+        """Follow a value and its declared type together, down to each `Any` and each record.
+
+        A value that does not have the type passes, because it may belong to another member of a union.
+        """
         origin, arguments, metadata = split_hint(hint)
         if value is None or any(isinstance(one, Conversion) for one in metadata):
-            return
+            return  # a `Conversion` has its own functions to store a value and to restore it
         if origin is Any:
             _require_plain(value)
         elif origin is Union:
+            # A value may name its member: an object by its class, and the stored form of a model by the key "$type".
+            # Then only that member counts, because the others may lack fields that the value rightly has.
             members = union_members(arguments)
-            name = value.get("$type") if isinstance(value, dict) else type(value).__name__
-            named = [one for one in members if getattr(split_hint(one).origin, "__name__", "") == name]
-            for member in named or members:
+            class_name = value.get("$type") if isinstance(value, dict) else type(value).__name__
+            named_members = [one for one in members if getattr(split_hint(one).origin, "__name__", "") == class_name]
+            for member in named_members or members:
                 self._check(member, value)
         elif origin in _PLAIN:
             return
         elif record := self._record(origin, arguments if getattr(origin, "__parameters__", ()) else ()):
             self._check_record(record, value)
         elif _is_a(origin, abc.Mapping) and isinstance(value, abc.Mapping):
-            for part, items in zip(arguments or (Any, Any), (list(value), list(value.values()))):
+            keys_and_values = (list(value), list(value.values()))
+            for item_hint, items in zip(arguments or (Any, Any), keys_and_values):
                 for item in items:
-                    self._check(part, item)
+                    self._check(item_hint, item)
         elif _is_array(origin) and _is_array(type(value)):
-            is_fixed = origin is tuple and arguments and arguments[-1] is not ...
-            for part, item in zip(arguments if is_fixed else (arguments[:1] or (Any,)) * len(value), value):
-                self._check(part, item)
+            if origin is tuple and arguments and arguments[-1] is not ...:
+                item_hints = arguments  # `tuple[int, str]` has a type for each position
+            else:
+                item_hints = (arguments[:1] or (Any,)) * len(value)
+            for item_hint, item in zip(item_hints, value):
+                self._check(item_hint, item)
 
     def _check_record(self, record: Record, value: Any) -> None:
+        """Check the fields of an instance of the declared class, or of a dict that stands for an instance."""
         cls = record.cls
         if isinstance(value, dict) and not issubclass(cls, tuple | msgspec.Struct):  # a struct has its own rule
             fields = value
         elif not is_model(cls) and not issubclass(cls, dict) and isinstance(value, cls):  # a model has checked itself
-            own = record if type(value) is cls else self._record(type(value), ()) or record
-            fields = own.read_stand_in(value)
+            actual = record
+            if type(value) is not cls:  # a subclass may have fields that the declared class lacks
+                actual = self._record(type(value), ()) or record
+            fields = actual.read_stand_in(value)
         else:
             return
         for name, field in fields.items():
@@ -100,9 +112,12 @@ def _require_plain(value: Any, is_key: bool = False) -> None:
         for item in value:
             _require_plain(item, is_key)
     else:
-        kind = (
-            "set" if isinstance(value, set) else "frozenset" if isinstance(value, frozenset) else type(value).__name__
-        )
+        if isinstance(value, set):
+            kind = "set"
+        elif isinstance(value, frozenset):
+            kind = "frozenset"
+        else:
+            kind = type(value).__name__
         raise TypeError(f"a {kind} in it would arrive changed; give it a type annotation")
 
 
