@@ -104,28 +104,45 @@ class Model(Record):
         return [name for name, field in (self._fields | self._private).items() if field.default is None]
 
     def read(self, value: Any) -> dict[str, Any] | None:
+        """Return what is stored of an instance: its fields, `$unset`, `$extra` and its private attributes.
+
+        Raises `TypeError` for a dict, for a record of another class, and for an attribute that would be lost. Returns
+        None for any other value, which is left to the other members of a union, or to the decoder.
+        """
         kind = type(value)
-        if kind is not self.cls and not (
-            (isinstance(value, self.cls) and kind.model_fields.keys() == self._fields.keys())
-            # `Page(...)` stands for `Page[Order](...)`, and the decoder checks its items.
-            or (kind is self.cls.__pydantic_generic_metadata__["origin"] and has_direct_call_rules())
-        ):
+        if kind is not self.cls and not self._counts_as_instance(value):
+            # A dict or another record could decode as this model. But a dict has passed no validator, and a subclass
+            # would lose its own fields.
             if isinstance(value, dict | msgspec.Struct) or is_model(kind) or dataclasses.is_dataclass(kind):
-                name = self.cls.__name__  # a dict has passed no validator, and a subclass would lose its own fields
+                name = self.cls.__name__
                 raise TypeError(f"expected {name}, got {kind.__name__}; create a {name}, or declare a union")
             return None
-        values, given = vars(value), value.__pydantic_fields_set__
-        fields = {name: values[name] for name in self._fields if name in values}
+
+        attributes = vars(value)
+        given = value.__pydantic_fields_set__
+        fields = {name: attributes[name] for name in self._fields if name in attributes}
         if unset := [name for name in fields if name not in given]:
             fields[_UNSET_FIELDS] = unset
         if self._allows_extra and value.__pydantic_extra__:
             fields[_EXTRA_FIELDS] = value.__pydantic_extra__
+
+        # An instance can have attributes that its class does not declare, and the stored form has no place for them.
+        # If the class has an attribute of that name, such as a cached property, the value is computed again.
         private = value.__pydantic_private__ or {}
-        if private or len(values) > len(self._fields):
-            for name in (*values, *private):
-                if name not in self.hints and not hasattr(kind, name):  # a cached property is computed again
+        if private or len(attributes) > len(self._fields):
+            for name in (*attributes, *private):
+                if name not in self.hints and not hasattr(kind, name):
                     raise TypeError(f"{kind.__name__} does not declare {name}, so it would be lost; annotate it")
         return fields | private
+
+    def _counts_as_instance(self, value: Any) -> bool:
+        """Whether a value whose class is not exactly the model is stored as an instance of the model all the same."""
+        kind = type(value)
+        if isinstance(value, self.cls) and kind.model_fields.keys() == self._fields.keys():
+            return True  # a subclass that adds no field
+        # `Page(...)` stands for `Page[Order](...)`, and the decoder checks its items. Release 1.4 rejected such a
+        # value, so a command of its cluster version has to do the same.
+        return kind is self.cls.__pydantic_generic_metadata__["origin"] and has_direct_call_rules()
 
     def build(self, fields: dict[str, Any]) -> Any:
         cls, put = self.cls, object.__setattr__
