@@ -53,29 +53,42 @@ UNTYPED: Any = Annotated[Any, Conversion(Any, _require_restorable, None)]
 
 
 def field_hint(annotation: Any, outer: Iterable[Any], config: Mapping[str, Any]) -> Any:
-    """Return the hint for an annotation with the metadata `outer`, in a model with this `model_config`."""
+    """Return the hint for an annotation with the metadata `outer`, in a model with this `model_config`.
+
+    msgspec does not know secrets, URLs, IP addresses and paths, so their hints have a `Conversion` to text or bytes.
+    """
     origin, arguments, inner = split_hint(_VALUE_TYPES.get(_pydantic_name(annotation), annotation))
     metadata = [*inner, *outer]
     name = _pydantic_name(origin)
     if name in _VALUE_TYPES:
+        # The type was inside a wrapper, as in `Annotated[AwareDatetime, ...]`, so the lookup above has missed it.
         return field_hint(origin, metadata, config)
+
     if origin is Union:
+        # The constraints of a union apply to each of its members, except None.
         members = tuple(one if one is type(None) else field_hint(one, metadata, config) for one in arguments)
         return Union[members]  # noqa: UP007
     if origin is Any:
         return UNTYPED
     if name in _SECRETS:
-        return _converted(origin, field_hint(_SECRETS[name], metadata, {}), origin.get_secret_value, origin)
-    is_url = name.endswith(("Url", "Dsn"))
-    if is_url or name.startswith("IPvAny") or _package(origin) in ("ipaddress", "pathlib"):
-        return _as_text(origin, metadata, r"^https://example\.com/[abc]\Z" if is_url else None)
+        stored = field_hint(_SECRETS[name], metadata, {})
+        return _converted(origin, stored, dump=origin.get_secret_value, load=origin)
+    if name.endswith(("Url", "Dsn")):
+        return _as_text(origin, metadata, examples=r"^https://example\.com/[abc]\Z")
+    if name.startswith("IPvAny") or _package(origin) in ("ipaddress", "pathlib"):
+        return _as_text(origin, metadata, examples=None)
     if isinstance(origin, type) and issubclass(origin, Enum) and config.get("use_enum_values"):
-        return annotate(Literal[tuple(member.value for member in origin)], [origin])  # shapes need the names
+        # Such a model holds the value of a member instead of the member. The enum stays in the metadata, because the
+        # shape of the type needs the names of the members.
+        values = tuple(member.value for member in origin)
+        return annotate(Literal[values], [origin])
+
     if origin in _CONTAINERS:
-        arguments = tuple(
-            one if one is ... else field_hint(one, (), config) for one in arguments or _CONTAINERS[origin]
-        )
-    return _constrained(origin[arguments] if arguments else origin, origin, metadata, config)
+        # The metadata constrains the container itself, so its items get none of it.
+        item_types = arguments or _CONTAINERS[origin]
+        arguments = tuple(one if one is ... else field_hint(one, (), config) for one in item_types)
+    hint = origin[arguments] if arguments else origin
+    return _constrained(hint, origin, metadata, config)
 
 
 def _package(thing: Any) -> str:
@@ -138,7 +151,10 @@ def _constrained(hint: Any, origin: Any, metadata: list[Any], config: Mapping[st
     for strict, loose in (("gt", "ge"), ("lt", "le")):
         if strict in native and loose in native:  # msgspec takes only one of them
             constraints[loose] = native.pop(loose)
-    stored = annotate(hint, [one for one in metadata if isinstance(one, Meta)] + [Meta(**native)] * bool(native))
+    metas = [one for one in metadata if isinstance(one, Meta)]
+    if native:
+        metas.append(Meta(**native))
+    stored = annotate(hint, metas)
     versions = [one for one in metadata if _pydantic_name(type(one)) == "UuidVersion"]
     if not constraints and not versions:
         examples = next((one.examples for one in metadata if isinstance(one, Conversion)), None)
