@@ -110,30 +110,47 @@ class OrderedCodec(Codec):
 
 
 def _ordered(root: Any, keeps_order: bool, *, with_nan: bool = False) -> Any:
-    """Go by the values, not by the declared types: a set may be passed for a list, and anything for `Any`."""
+    """Return a value that is encoded like `root`, but with sorted sets, and with sorted dicts unless it `keeps_order`.
+
+    The walk goes by the values, not by the declared types: a set may be passed for a list, and anything for `Any`.
+    Lists and dicts are read without the overridden methods of a subclass. If `with_nan` is true, the keys and set items
+    that contain NaN are sorted after all others.
+    """
     sort = _sorted_with_nan if with_nan else _sorted
 
     def visit(value: Any) -> Any:
         if type(value) in SCALARS:
             return value
+
         if isinstance(value, list | tuple):
             items = list.copy(value) if isinstance(value, list) else value
             return items if SCALARS.issuperset(map(type, items)) else [*map(visit, items)]
+
         if isinstance(value, dict):
             if not keeps_order and type(value) is not OrderedItems:
+                # `OrderedItems` is never sorted: it stands for a declared type whose order is part of its value.
                 pairs = {key: visit(dict.__getitem__(value, key)) for key in sort(dict.keys(value))}
             elif SCALARS.issuperset(map(type, dict.values(value))) and not isinstance(value, OrderedDict):
+                # The dict keeps its order, and its values contain nothing to sort. An `OrderedDict` needs a copy even
+                # then, because msgspec would encode it in the order of insertion, and ignore `move_to_end`.
                 pairs = value
             else:
                 pairs = {key: visit(item) for key, item in dict_items(value)}
             if with_nan:
                 return {_NanKey(key) if has_nan(key) else key: item for key, item in pairs.items()}
             return pairs
+
         if _is_set(value):
+            # A set that a command has only just stored is a proxy, whose `__class__` is not its type. `sort_key` fails
+            # for a proxy, so it gets a list. A command of an earlier cluster version has to replay as it ran.
             if value.__class__ is not type(value) and has_nan_rules():
-                value = list(value)  # `sort_key` fails for the proxy of a set that was only just stored
+                value = list(value)
             return visit(sort(value))
-        return value if is_model(type(value)) else map_fields(visit, value)
+
+        if is_model(type(value)):
+            # A model where its class is declared has been dumped before the walk. The encoder refuses any other model.
+            return value
+        return map_fields(visit, value)
 
     return visit(root)
 
