@@ -87,37 +87,53 @@ class Block:
 def decode_block(
     block: Block, data: bytes, seed: int, split_entries: Callable[[bytes, int, int], Sequence[bytes] | None]
 ) -> None:
-    """Decode fragments from `data`, which starts at `block.at`, up to the first that is invalid or out of sequence."""
+    """Decode fragments from `data`, which starts at `block.at`, up to the first that is invalid or out of sequence.
+
+    Stopping early is no error here, because `data` may end within a fragment. The caller sees from `block.at` how far
+    decoding got, and decides whether the block is corrupt. `format.py` describes the fields of a fragment.
+    """
     view = memoryview(data)
     size = len(data)
     items = block.items
-    unpack, digest = HEADER.unpack_from, xxh3_64_digest
-    tag = seed >> 32
-    expected = block.seq
+    unpack = HEADER.unpack_from
+    digest = xxh3_64_digest
+    block_tag = seed >> 32
+    last_seq = block.seq
     at = 0
     while at + HEADER_BYTES <= size:
-        checksum, found, kind, seq, offset, _ = unpack(data, at)
+        checksum, tag, kind_and_length, seq, offset, _ = unpack(data, at)
         start = at + HEADER_BYTES
-        end = start + (kind & LENGTH_MASK)
-        if found != tag or end > size or (seq != expected + 1 and expected):
+        end = start + (kind_and_length & LENGTH_MASK)
+
+        # Blocks are reused, so the bytes after the last fragment may be stale fragments of an earlier generation. The
+        # tag and the checksum depend on the block's seed, which such bytes never match.
+        if tag != block_tag or end > size:
             break
-        if digest(view[at + 8 : end], seed) != checksum:
+        if seq != last_seq + 1 and last_seq:  # the first fragment of a block may have any seq
             break
-        kind >>= 24
-        if kind & REPLACE:
+        if digest(view[at + 8 : end], seed) != checksum:  # the checksum covers all that follows its own 8 bytes
+            break
+
+        kind_and_flags = kind_and_length >> 24
+        if kind_and_flags & REPLACE:
+            # A truncation drops the entries from `offset` on, also one that has only begun. A truncation that reaches
+            # into an earlier block is written to a new block, which starts at `offset`.
             if offset < block.first:
                 break
             del items[offset - block.first :]
             block.beginning = None
             if block.later_times:
                 block.later_times = _truncate_times(block.later_times, offset)
-        kind &= KIND_MASK
+
+        kind = kind_and_flags & KIND_MASK
         if kind in (MIDDLE, LAST):
+            # This piece continues an entry of an earlier block. So it has to be the first fragment of the block, and
+            # to belong to the entry just before the block's first one.
             if offset != block.first - 1 or block.at or at:
                 break
             block.head.append(view[start:end])
             block.head_ends = kind == LAST
-        elif offset != block.first + len(items):
+        elif offset != block.first + len(items):  # all other fragments have the topic's next offset
             break
         elif kind == ONE:
             items.append(data[start:end])
@@ -129,10 +145,11 @@ def decode_block(
             block.beginning = view[start:end]
         elif kind == TIME:
             block.later_times.append((offset, TIME_BODY.unpack_from(data, start)[0] / 1000))
-        expected = seq
-        at = (end + 7) & -8
+        # COMMIT, TRUNCATE and TRIM have no entries, but they count in the sequence.
+        last_seq = seq
+        at = (end + 7) & -8  # the next fragment starts at a multiple of 8
     block.at += at  # with the padding of the last fragment, even if `data` ends before it
-    block.seq = expected
+    block.seq = last_seq
 
 
 def _missing_ranges(entries: Container[int], first: int, stop: int) -> list[range]:
