@@ -43,41 +43,62 @@ class ResultSource:
         """
         room = None
         while True:
-            expected = self._expected_bytes
-            if self._computing.is_free(expected):
-                self._computing.free -= expected
+            # First reserve the expected size of the result, for the time in which it is computed.
+            reserved = self._expected_bytes
+            if self._computing.is_free(reserved):
+                self._computing.free -= reserved
             else:
+                # Large reads that wait for each other could keep all slots, and hold up every write. So a call gives
+                # up its slot before it waits here, if the results of its source are known to be large.
                 if self._is_known_to_be_large():
-                    room = room or get_room()
+                    if room is None:
+                        room = get_room()
                     room.before_waiting()
-                timeout = await self._computing.take(expected, timeout)
-            if expected > self._expected_bytes:  # smaller results have arrived while this call has waited
-                self._computing.give_back(expected - self._expected_bytes)
-                expected = self._expected_bytes
-            elif expected < self._expected_bytes // 2:  # much larger ones have, so it waits again
-                self._computing.give_back(expected)
+                timeout = await self._computing.take(reserved, timeout)
+
+            # Results that have arrived during the wait may have changed the expected size. Before the first result it
+            # is a whole page, so without a correction, a first burst of calls would run eight at a time until its end.
+            if reserved > self._expected_bytes:
+                self._computing.give_back(reserved - self._expected_bytes)
+                reserved = self._expected_bytes
+            elif reserved < self._expected_bytes // 2:  # far too little, so the call waits again for the new size
+                self._computing.give_back(reserved)
                 continue
+
             try:
+                # A command cannot drop its result and run again. If its wait for room is to end with 503, that has to
+                # happen before the command is applied.
                 if not self._is_repeatable and self._recent_bytes > SMALL_RESPONSE_BYTES:
-                    room = room or get_room()
+                    if room is None:
+                        room = get_room()
                     timeout = await room.wait_for(self._recent_bytes, timeout)
                 response = await compute(timeout)
                 assert isinstance(response.body, bytes)
-                if not 0 < (size := len(response.body)) <= self._recent_bytes <= SMALL_RESPONSE_BYTES:
+                size = len(response.body)
+                # The usual result is small, and no larger than the recent ones, so it is spared the accounting. An
+                # empty result is always noted, because it may be the first, which ends the expectation of a page.
+                if not 0 < size <= self._recent_bytes <= SMALL_RESPONSE_BYTES:
                     self._note(size)
             except Problem as problem:
+                # A rejection counts as a small result. Otherwise a method that is always rejected would never run more
+                # than eight calls at a time.
                 if problem.outcome == "rejected":
                     self._note(0)
                 raise
             finally:
-                self._computing.give_back(expected)
+                self._computing.give_back(reserved)
+
+            # A small response needs no room. But if the call holds room already, that is resized below.
             if size <= SMALL_RESPONSE_BYTES and (room is None or not room.size):
                 return response
-            room = room or get_room()
+            if room is None:
+                room = get_room()
+            # A call that has waited for room does not wait again, and a command has to deliver its result. So both
+            # take what they need even if that exceeds the limit, and other calls then wait longer.
             if room.size or not self._is_repeatable or room.is_free(size):
-                room.resize(size)  # this may exceed the limit, and others then wait longer
+                room.resize(size)
                 return response
-            del response
+            del response  # the result must not stay in memory during the wait; the next round reads it again
             timeout = await room.wait_for(size, timeout)
 
     def _is_known_to_be_large(self) -> bool:
