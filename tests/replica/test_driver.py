@@ -3,6 +3,8 @@
 import random
 from collections.abc import Callable
 
+import pytest
+
 from octopii.config import Config
 from octopii.replica.disk.data_directory import DataDirectory
 from octopii.replica.driver import ReplicaDriver
@@ -80,3 +82,23 @@ def test_a_stop_leaves_the_log_open_while_its_disk_hangs() -> None:
     recorder.stop()
     assert recorder.calls[-2:] == ["until False", "finish work"]
     assert recorder.replica.availability.refusal is None
+
+
+@pytest.mark.parametrize(
+    ("is_sick", "reason"),
+    [
+        (False, "earlier work did not end in time; raise stop_timeout"),
+        (True, "it is stuck in earlier work"),
+    ],
+)
+def test_a_stop_says_why_earlier_work_has_prevented_its_snapshot(
+    is_sick: bool, reason: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Only a node that is not sick gets the advice to raise `stop_timeout`."""
+    recorder = Recorder()
+    recorder.replica.tick(0.1, 10**8)
+    recorder.driver.run_pass()  # begins a sync that never ends
+    recorder.replica.core.pipeline.applied_index = 1
+    recorder.replica.availability.is_sick = is_sick
+    recorder.stop()
+    assert f"stops without a snapshot ({reason}" in caplog.text
