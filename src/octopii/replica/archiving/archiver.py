@@ -106,32 +106,67 @@ class Archiver:
 
     def step(self) -> None:
         """Follow the role of the node, and start the uploads that are due."""
-        node, to, applied = self._node, self._to, self._core.pipeline.applied_index
+        to = self._to
         if to is None or not self.is_connected:
             return
-        availability = node.availability
-        leading = None if self._uploader is None or self._uploader.phase is Phase.FINISHING else self._uploader
-        if node.leadership.is_leader and availability.refusal is None and self._standby.term == node.raft.term:
-            if leading is None or leading.term != node.raft.term:
-                self._begin(to)
-        elif leading is not None:
-            has_state = availability.exclusion is None and availability.unconfirmed is None
-            leading.finish(applied if has_state else leading.archived_index)
-        uploader, arrivals = self._uploader, self._arrivals
+        applied_index = self._core.pipeline.applied_index
+        self._follow_role(to, applied_index)
+        uploader = self._uploader
         if uploader is None:
             return
+
         if self._awaited is not None and uploader.archived_index >= self._awaited[0]:
             self._awaited = None
+        # Neither a stop nor a disk that is short of space can wait for the end of `archive_interval`.
         uploader.step(hurries=self._hurries or self._awaited is not None)
         self._maybe_prune(to, uploader.confirmed_generation)
-        has_successor = node.leadership.leader not in (0, node.config.node_id) and not availability.is_stopping
-        if uploader.is_done and (has_successor or not self._missing):
+
+        if self._may_discard(uploader):
             self._uploader = None
-            arrivals.clear()
-            return
-        if not arrivals or arrivals[-1][0] < applied:
-            arrivals.append((applied, arrivals.pop()[1] if len(arrivals) == MAX_ARRIVALS else node.clock.now))
-        while arrivals and arrivals[0][0] <= uploader.archived_index:
+            self._arrivals.clear()
+        else:
+            self._update_arrivals(applied_index, uploader.archived_index)
+
+    def _follow_role(self, to: Destination, applied_index: int) -> None:
+        """Begin an uploader for each term in which the node leads and serves. Let the uploader finish afterwards."""
+        node = self._node
+        availability = node.availability
+        running = self._uploader
+        if running is not None and running.phase is Phase.FINISHING:
+            running = None  # an uploader never leaves that phase, so a node that leads again needs a new uploader
+        has_applied_own_term = self._standby.term == node.raft.term
+        if node.leadership.is_leader and availability.refusal is None and has_applied_own_term:
+            if running is None or running.term != node.raft.term:
+                self._begin(to)
+        elif running is not None:
+            # A node that was deposed, stops or halts has acknowledged entries that the archive may still lack.
+            may_upload_rest = availability.exclusion is None and availability.unconfirmed is None
+            running.finish(applied_index if may_upload_rest else running.archived_index)
+
+    def _may_discard(self, uploader: Uploader) -> bool:
+        """Whether the uploader of a former leader is no longer needed.
+
+        An uploader whose last upload has failed `is_done` too. While entries are missing, that uploader stays and tries
+        again, until another leader is known and takes over. A node that is stopping does not rely on a successor: it
+        keeps trying, and `close` warns of the entries that are still missing.
+        """
+        if not uploader.is_done:
+            return False
+        node = self._node
+        has_successor = node.leadership.leader not in (0, node.config.node_id)
+        if has_successor and not node.availability.is_stopping:
+            return True
+        return not self._missing
+
+    def _update_arrivals(self, applied_index: int, archived_index: int) -> None:
+        """Record since when the applied entries have been waiting for their upload, which is the basis of `age`."""
+        arrivals = self._arrivals
+        if not arrivals or arrivals[-1][0] < applied_index:
+            since = self._node.clock.now
+            if len(arrivals) == MAX_ARRIVALS:
+                _, since = arrivals.pop()  # the new entries join the last record, and count as that old
+            arrivals.append((applied_index, since))
+        while arrivals and arrivals[0][0] <= archived_index:
             arrivals.popleft()
 
     def _begin(self, to: Destination) -> None:
@@ -144,16 +179,21 @@ class Archiver:
 
     def _maybe_prune(self, to: Destination, current: Generation | None) -> None:
         """Prune if that is due. A process may end before then, so it begins with what the archive shows to be old."""
-        is_due, retention = self._node.clock.now >= self._prune_at, self._node.config.archive_retention * 1000
+        is_due = self._node.clock.now >= self._prune_at
         if current and to.pruning.is_free and (is_due or not self._has_pruned) and self._earliest_date < math.inf:
-            cutoff, min_age = int(self._earliest_date - retention), 0 if is_due else retention + tasks.MAX_STEP_MS
+            retention_ms = self._node.config.archive_retention * 1000
+            cutoff = int(self._earliest_date - retention_ms)
+            min_age = 0 if is_due else retention_ms + tasks.MAX_STEP_MS
             to.pruning.start(partial(tasks.prune, to.store, current, cutoff, min_age), self._on_pruned)
 
     def _on_pruned(self, _: None) -> None:
-        self._prune_at, self._earliest_date, self._has_pruned = self._node.clock.now + PRUNE_SECONDS, math.inf, True
+        self._prune_at = self._node.clock.now + PRUNE_SECONDS
+        self._earliest_date = math.inf
+        self._has_pruned = True
 
     def _on_event(self, key: str, text: str) -> None:
-        self._gaps += key == GAP
+        if key == GAP:
+            self._gaps += 1
         self._events[key] = text, self._node.clock.now + EVENT_WARNING_SECONDS
 
     @property
