@@ -27,6 +27,7 @@ from octopii.sql.messages import Value
 _ALL_MARKS: Final = frozenset("dw\n !")
 _MARKS: Final = {r"\d": frozenset("d"), r"\w": frozenset("dw"), r"\s": frozenset("\n ")}
 _MARKS.update({name.upper(): _ALL_MARKS - marks for name, marks in _MARKS.items()})
+_NEEDS_MARKS: Final = (*_MARKS, "$", r"\b", r"\B")
 _KINDS: Final = {b"w": r"[\pL\pN_]+", b"d": r"\p{Nd}+", b" ": r"[\pZ\t-\r\x1c-\x1f\x85]+", b"\n": r"\n"}
 
 _ANCHORS: Final = {"$": "(?m:$)", r"\A": r"\A", r"\Z": r"\z", r"\z": r"\z", r"\b": r"\b", r"\B": r"\B"}
@@ -76,31 +77,42 @@ def _code_point(character: str) -> int:
         return ord(character)
     if character[1] in "xuU":
         return int(character[2:].strip("{}"), 16)
-    return int(character[1:], 8) if character[1] in "0123" else _CONTROLS.get(character[1], ord(character[1]))
+    if character[1] in "0123":
+        return int(character[1:], 8)
+    return _CONTROLS.get(character[1], ord(character[1]))
 
 
 def _one_of(items: str, *, is_negated: bool, ignores_case: bool, mark: str) -> str:
     """Return the pattern for one character of a class, with its marks if `mark` is the pattern for any mark."""
-    marks, listed = set[str](), ""
+    marks: set[str] = set()  # of the kinds of character that the class names, as with `\d`
+    listed = ""  # the rest of the class, in the syntax of RE2
     for item in _ITEM.finditer(items):
         if item[1] in _MARKS:
             marks |= _MARKS[item[1]]
         elif item[1]:
             listed += item[1]
         elif item[2]:
-            first, last = _code_point(item[2]), _code_point(item[3] or item[2])
+            first = _code_point(item[2])
+            last = _code_point(item[3] or item[2])
             if first > last:
                 raise sqlite3.DataError(f"the range {item[0]} in a pattern ends before it begins; swap its ends")
             listed += rf"\x{{{first:x}}}-\x{{{last:x}}}"
-            for same in _SAME_WITHOUT_CASE if ignores_case else ():
-                listed += same if any(first <= ord(each) <= last for each in same) else ""
+            if ignores_case:
+                listed += "".join(same for same in _SAME_WITHOUT_CASE if any(first <= ord(c) <= last for c in same))
         else:
             raise _refused(item[0])
-    if not is_negated:
-        choices = [f"[{''.join(sorted(marks))}](?s:.){mark}"] if marks else []
-        return f"(?:{'|'.join(choices + ([f'{mark}[{listed}]{mark}'] if listed else []))})"
-    before = f"[^{''.join(sorted(marks))}]" if marks else mark
-    return f"(?:{before}{f'[^{listed}]' if listed else '(?s:.)'}{mark})"
+
+    kinds = "".join(sorted(marks))
+    if is_negated:  # the character must have none of the marks, and must not be listed either
+        first_mark = f"[^{kinds}]" if kinds else mark
+        character = f"[^{listed}]" if listed else "(?s:.)"
+        return f"(?:{first_mark}{character}{mark})"
+    choices = []
+    if kinds:
+        choices.append(f"[{kinds}](?s:.){mark}")
+    if listed:
+        choices.append(f"{mark}[{listed}]{mark}")
+    return f"(?:{'|'.join(choices)})"
 
 
 def _repeat(token: str) -> str:
@@ -113,42 +125,80 @@ def _repeat(token: str) -> str:
     return f"{{{','.join(counts)}}}"
 
 
+def _check_not_posix(items: str) -> None:
+    """Raise for a class such as `[[:alpha:]]`, which only RE2 knows. Its `items` end at the first `]`."""
+    if posix := re.search(r"\[:\^?[a-z]+:$", items):
+        raise _UnknownSyntaxError(rf"Python has no {posix[0]}] in a pattern; write \pL, \d, \w or \s")
+
+
+def _anchor(text: str, *, is_multiline: bool, is_empty_text: bool) -> str:
+    """Return the pattern for `^` or one of `_ANCHORS`."""
+    if text == "^":
+        return "(?m:^)" if is_multiline else r"\A"
+    if text == r"\B" and is_empty_text:
+        # Before Python 3.14, `\B` does not match an empty text, and the results here must never change. RE2's `\B`
+        # does match an empty text, but its `\b` does not.
+        return r"\b"
+    return _ANCHORS[text]
+
+
+def _group_ignores_case(opening: re.Match[str], *, outside: bool) -> bool:
+    """Whether case is ignored within a group: `(?i:` turns that on, `(?-i:` turns it off, and others inherit it."""
+    if "i" in (opening["on"] or ""):
+        return True
+    if "i" in (opening["off"] or ""):
+        return False
+    return outside
+
+
+def _whole_pattern(body: str, flags: str, *, is_marked: bool) -> _Pattern:
+    """Surround the rewritten tokens with the leading `flags`. The anchors and the marks take care of `(?m)`."""
+    start = r"\A(?s:\C.\C)*?" if is_marked else ""  # a match begins between the marks of two characters
+    flags_for_re2 = "".join(each for each in "is" if each in flags)
+    return _Pattern(f"{start}(?{flags_for_re2}:{body})".encode(), is_marked, "m" in flags)
+
+
 @lru_cache(CACHED_PATTERNS)
 def _rewrite(pattern: str, is_empty_text: bool) -> _Pattern:
+    """Rewrite a pattern of Python for RE2, token by token. Raises `sqlite3.DataError` if that is not possible.
+
+    If the text needs marks, each token that matches a character has to match the two marks around it as well.
+    """
     check_length(pattern.encode())
-    flags = next(_FLAGS.finditer(pattern))[0]
-    tokens = list(_TOKEN.finditer(pattern, len(flags)))
-    needs_marks = (*_MARKS, "$", r"\b", r"\B")
-    mark = r"\C" if any(each in pattern for each in needs_marks) else ""
-    parts, ignores_case, can_repeat = [], ["i" in flags], False  # `ignores_case` has an item for each open group
-    for token in tokens:
-        text, items = token[0], token["items"] or token["item"]
-        if items and (posix := re.search(r"\[:\^?[a-z]+:$", items)):
-            raise _UnknownSyntaxError(rf"Python has no {posix[0]}] in a pattern; write \pL, \d, \w or \s")
+    flags = next(_FLAGS.finditer(pattern))[0]  # those at the beginning, such as "(?i)"
+    is_marked = any(each in pattern for each in _NEEDS_MARKS)
+    mark = r"\C" if is_marked else ""  # a mark is one byte, and `\C` matches any byte
+
+    parts = []
+    ignores_case = ["i" in flags]  # one item for the whole pattern, and one for each open group
+    can_repeat = False  # whether the last token was a character, a class or the end of a group
+    for token in _TOKEN.finditer(pattern, len(flags)):
+        text = token[0]
+        items = token["items"] or token["item"]  # a single character counts as a class with one item
         if items:
+            _check_not_posix(items)
             parts.append(_one_of(items, is_negated=bool(token["negated"]), ignores_case=ignores_case[-1], mark=mark))
         elif token["repeat"] and can_repeat:
             parts.append(_repeat(token["repeat"]))
-        elif text == "^":
-            parts.append("(?m:^)" if "m" in flags else r"\A")
         elif token["anchor"]:
-            parts.append(r"\b" if text == r"\B" and is_empty_text else _ANCHORS[text])  # as before Python 3.14
+            parts.append(_anchor(text, is_multiline="m" in flags, is_empty_text=is_empty_text))
         elif token["open"]:
-            parts.append("(?:" if token["on"] is None else text)
-            ignores_case.append("i" in (token["on"] or "") or (ignores_case[-1] and "i" not in (token["off"] or "")))
+            is_capturing = token["on"] is None
+            parts.append("(?:" if is_capturing else text)
+            ignores_case.append(_group_ignores_case(token, outside=ignores_case[-1]))
         elif text == ")" and len(ignores_case) > 1:
             parts.append(text)
             ignores_case.pop()
-        elif text in (".", "|"):
-            parts.append(f"(?:{mark}.{mark})" if text == "." else text)
+        elif text == ".":
+            parts.append(f"(?:{mark}.{mark})")
+        elif text == "|":
+            parts.append(text)
         else:
             raise _refused(text)
         can_repeat = bool(items) or text in (".", ")")
-    if len(ignores_case) > 1:
+    if len(ignores_case) > 1:  # a group is still open
         raise _refused("(")
-    start = r"\A(?s:\C.\C)*?" if mark else ""  # a match begins between the marks of two characters
-    rewritten = f"{start}(?{''.join(each for each in 'is' if each in flags)}:{''.join(parts)})"
-    return _Pattern(rewritten.encode(), bool(mark), "m" in flags)
+    return _whole_pattern("".join(parts), flags, is_marked=is_marked)
 
 
 @cache
