@@ -35,28 +35,78 @@ def describe_statement(sql: str) -> tuple[str, str]:
     return summary, f"{text} ..." if text and len(sql) > MAX_TRACED_CHARACTERS else text
 
 
+class _Context:
+    """What the tokens so far say about the next token of a statement. Words are in lower case."""
+
+    def __init__(self) -> None:
+        self.previous = ""  # the last word
+        self.clause = ""  # the last word of `_CLAUSES`
+        self.depth = 0  # the parentheses that were opened since that word, less those that were closed
+        self.awaits_table = False  # whether a word such as FROM has announced a table, whose name has not come yet
+
+    def needs_name(self, following: str) -> bool:
+        """Whether only a name can stand here, before the token `following`."""
+        if self.awaits_table or self.previous in _BEFORE_NAME or following == ".":
+            return True
+        if self.clause == "into":  # the columns of an INSERT
+            return True
+        # An UPDATE assigns to a column in `SET "a" = 1, "b" = 2`, but `f(1, "x" = b)` is a comparison.
+        return self.clause == "set" and self.depth == 0 and self.previous in ("set", ",") and following == "="
+
+    def advance(self, word: str, following: str) -> None:
+        """Move past a word."""
+        if word in _BEFORE_TABLE and following.lower() not in ("on", "of"):  # a trigger has UPDATE ON and UPDATE OF
+            self.awaits_table = True
+        elif self.awaits_table:
+            self.awaits_table = _precedes_table(word, following)
+
+        if word in _CLAUSES:
+            self.clause = word
+            self.depth = 0
+        elif word == "(":
+            self.depth += 1
+        elif word == ")":
+            self.depth -= 1
+        self.previous = word
+
+
 @functools.lru_cache(MAX_REMEMBERED_STATEMENTS)
 def _describe(sql: str) -> tuple[str, str]:
-    """SQLite reads "alice" as a text if there is no such column. So it stays only where a name has to stand."""
-    parts, verb, table = list[str](), "", ""
-    previous, clause, depth = "", "", 0  # the last word in lower case, the last of `_CLAUSES`, and parentheses since
-    awaits_table = False
+    """Return the summary, which is the first word and the first table, and the text without values.
+
+    Double quotes usually enclose a name, but SQLite reads "alice" as a text if there is no such column. So a token in
+    double quotes is shown only where nothing but a name can stand.
+    """
+    verb = ""
+    table = ""
+    parts = []
+    context = _Context()
     for (gap, token), (_, following) in pairwise(chain(_tokens(sql), [("", "")])):
-        word = "distinct from" if (previous, token.lower()) == ("distinct", "from") else token.lower()
-        if not _VERBS.fullmatch(verb := verb or word):
-            return "", ""
-        is_assigned = clause == "set" and not depth and previous in ("set", ",") and following == "="
-        is_name = awaits_table or previous in _BEFORE_NAME or following == "." or clause == "into" or is_assigned
-        if token[0] == "'" or (token[0] == '"' and not is_name) or _is_bare_value(verb, previous, word):
-            token = "?"
-        elif awaits_table and not table and word not in _AROUND_TABLE and following != ".":
-            table = "" if word in ("(", "?") else unquote(token)
-        awaits_table = awaits_table and (word in _AROUND_TABLE or following == ".")
-        awaits_table |= word in _BEFORE_TABLE and following.lower() not in ("on", "of")  # as in a trigger
-        parts.append(gap + token)
-        clause, depth = (word, 0) if word in _CLAUSES else (clause, depth + (word == "(") - (word == ")"))
-        previous = word
-    return f"{verb.upper()} {table}".strip()[:MAX_SUMMARY_CHARACTERS], "".join(parts).strip()
+        word = token.lower()
+        if not verb:
+            if not _VERBS.fullmatch(word):
+                return "", ""
+            verb = word
+        if word == "from" and context.previous == "distinct":
+            word = "distinct from"  # a value follows IS DISTINCT FROM, so this FROM must not announce a table
+
+        may_be_text = token[0] == "'" or (token[0] == '"' and not context.needs_name(following))
+        if may_be_text or _is_bare_value(verb, context.previous, word):
+            parts.append(gap + "?")
+        else:
+            parts.append(gap + token)
+            # A subquery or a value may stand in place of the name. The summary then gets a later table, if any.
+            if context.awaits_table and not table and not _precedes_table(word, following) and word not in ("(", "?"):
+                table = unquote(token)
+        context.advance(word, following)
+
+    summary = f"{verb.upper()} {table}".strip()
+    return summary[:MAX_SUMMARY_CHARACTERS], "".join(parts).strip()
+
+
+def _precedes_table(word: str, following: str) -> bool:
+    """Whether the name of an awaited table comes only after this word, as in `TABLE IF EXISTS main.orders`."""
+    return word in _AROUND_TABLE or following == "."
 
 
 def _is_bare_value(verb: str, previous: str, word: str) -> bool:
