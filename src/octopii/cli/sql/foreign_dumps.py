@@ -37,6 +37,18 @@ _DECLARATION: Final = re.compile(r"[^(]*\(type,name,tbl_name,rootpage,sql\) ?VAL
 _DELETION: Final = re.compile(rf"DELETE FROM sqlite_schema WHERE name=({NAME}) AND type='table';")
 
 
+def _verb_and_target(sql: str) -> tuple[str, str]:
+    """Return a pair such as ("insert into", "Orders"). Without a match of `_TARGET`, it has only the first word."""
+    if found := _TARGET.match(sql):
+        return found[1].lower(), unquote(found[2])
+    return first_word(sql), ""
+
+
+def _names_savepoint(rollback: str) -> bool:
+    """Whether this is a ROLLBACK TO, which leaves the transaction open."""
+    return "to" in map(str.lower, tokens(rollback))
+
+
 class DumpTranslator:
     """Translates the statements of one script. Its methods raise `sqlite3.Error`."""
 
@@ -63,30 +75,52 @@ class DumpTranslator:
 
     def translate(self, sql: str, *, in_transaction: bool) -> tuple[Iterator[Step] | None, bool]:
         """Return the steps to run first, if any, and whether the statement itself goes to the cluster."""
-        found = _TARGET.match(sql)
-        verb, name = (found[1].lower(), unquote(found[2])) if found else (first_word(sql), "")
+        verb, name = _verb_and_target(sql)
         key = name.lower()
+
+        # A dump declares its virtual tables while the schema is writable. When the dump turns the pragma off again, the
+        # cluster gets the tables that were held back.
         if verb == "pragma" and key == "writable_schema":
             self._is_schema_writable = bool(re.search(r"[=(]\s*'?(on|1|true|yes)\b", sql, re.IGNORECASE))
-            return (None if self._is_schema_writable else self._tables()), False
+            if self._is_schema_writable:
+                return None, False
+            return self._tables(), False
         if key.startswith("sqlite_") and (steps := self._translate_internal(sql, verb, key)) is not None:
             return iter(steps), False
-        if verb == "create table" and (owner := shadow_table_owner(sql)) and (in_transaction or owner in self._virtual):
+
+        # A table that looks like a shadow table goes to the temporary file, and its rows follow it there.
+        if verb == "create table" and self._should_hold_back(sql, in_transaction=in_transaction):
             self._run_locally(sql)
             self._held[key] = (name, sql)
             return None, False
-        if verb == "insert into" and key in self._held:
-            self._run_locally(sql)
-            return None, False
         if verb == "insert into":
-            return None, key not in self._virtual  # `iterdump` has these rows twice, and here without their row ids
-        if verb == "analyze" and key in self._held:
+            if key in self._held:
+                self._run_locally(sql)
+                return None, False
+            # `iterdump` writes the rows of a virtual table twice: in its shadow tables, and as inserts into the virtual
+            # table itself. These inserts lack the row ids, so they are dropped.
+            return None, key not in self._virtual
+        if verb == "analyze" and key in self._held:  # the cluster does not have this table
             return None, False
+
+        # What is held back belongs to the open transaction, so it is sent before a commit, and dropped by a rollback.
         if verb in ("commit", "end"):
             return self.finish(), True
-        if verb == "rollback" and "to" not in map(str.lower, tokens(sql)):
+        if verb == "rollback" and not _names_savepoint(sql):
             self.close()
-        return self._release(sql) if self._held else None, True
+
+        # A held table may be an ordinary table after all. If this statement mentions such a table, as CREATE INDEX
+        # does, the cluster needs the table first.
+        if self._held:
+            return self._release(sql), True
+        return None, True
+
+    def _should_hold_back(self, create_table: str, *, in_transaction: bool) -> bool:
+        """Whether a new table counts as a shadow table. In a transaction, its virtual table may still follow."""
+        owner = shadow_table_owner(create_table)
+        if not owner:
+            return False
+        return in_transaction or owner in self._virtual
 
     def finish(self) -> Iterator[Step]:
         """Yield the steps for all that is held back."""
