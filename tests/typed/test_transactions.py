@@ -370,3 +370,18 @@ def test_a_loop_of_nested_commands_saves_each_new_object_once(monkeypatch):
     monkeypatch.setattr(pending, "slots", lambda value: visits.append(value) or slots(value))
     bank.run("for n in range(100):\n with contextlib.suppress(KeyError): self.run(f'self.groups[str({n})] = []')")
     assert len(visits) <= 100
+
+
+def test_a_union_within_a_union_is_undone():
+    class Shelf(TypedStateMachine, transactional=True):
+        items: Annotated[list[int] | dict[str, int], "either"] | None = [1]
+
+        @command
+        def add_and_fail(self) -> None:
+            self.items.append(2)
+            raise CommandError("full")
+
+    shelf = Shelf()
+    with pytest.raises(CommandError, match="full"):
+        shelf.add_and_fail()
+    assert shelf.items == [1]
