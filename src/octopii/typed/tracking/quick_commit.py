@@ -64,56 +64,72 @@ def _commit_dict_writes(tracker: Tracker) -> bool:
 
 
 def _commit_containers(tracker: Tracker) -> bool:
-    """Commit any writes to dicts and sequences, unless a value that goes or moves has a change itself."""
-    removed: dict[int, Any] = {}  # the nodes that have left their place, by the `id` of their value
-    containers = []  # each with its new values, and what the removals do to its hash
+    """Commit any writes to dicts and sequences, unless a value that goes or moves has a change itself.
+
+    The hash of a container is a sum, with one term for each value and its key. The first two steps work out how these
+    sums change, and may give up. Only the third step changes the state.
+    """
+    # 1. Find all values that have left their places. A value may turn up again in any container, so this comes first.
+    removed: dict[int, Any] = {}  # their nodes, by the `id` of the value
+    containers = []  # each changed container with its new values, and what the removals do to its hash
     for node in tracker.changed:
-        if node._change.before is None:  # only something below it has changed
+        if node._change.before is None:  # only something below this node has changed
             continue
         gone, added = node._difference(node._change.before)
-        difference = 0
+        hash_difference = 0
         for key, value in gone:
-            if (child := find_node(value)) is None or child._change is not None:
+            child = find_node(value)
+            if child is None or child._change is not None:
                 return False
             removed[id(value)] = child
-            difference -= xxh3_64_intdigest(encode((key if node._has_keys else None, child._hash)))
+            hash_difference -= xxh3_64_intdigest(encode((key if node._has_keys else None, child._hash)))
         if gone or added:
-            containers.append((node, added, difference))
+            containers.append((node, added, hash_difference))
 
+    # 2. A new value that was removed elsewhere has only moved, and keeps its node and its hash. Any other new value is
+    # checked, and gets a tracked copy.
     copies: dict[int, Any] = {}
-    moves, work = [], []
+    moves = []
+    updates = []
     try:
-        for node, added, difference in containers:
+        for node, added, hash_difference in containers:
             item_type = node._type.item
             for at, (key, value) in enumerate(added):
                 place = key if node._has_keys else None
                 if removed and id(value) in removed:
                     child = removed.pop(id(value))
+                    # The value was checked only for the type of its old place. And a value of a recursive type may be
+                    # too deep at its new place, which only the copy that `Commit` makes can find out.
                     if child._type.hint != item_type.hint or item_type.field_type.is_recursive:
                         raise Unusual
                     moves.append((child, item_type, node, place))
                     summary = child._hash
                 else:
-                    value, summary = (item_type.admit or admission(item_type))(value, node, place, copies)
-                    added[at] = key, value
-                difference += xxh3_64_intdigest(encode((place, summary)))
-            work.append((node, added, difference))
+                    copy, summary = (item_type.admit or admission(item_type))(value, node, place, copies)
+                    added[at] = key, copy
+                hash_difference += xxh3_64_intdigest(encode((place, summary)))
+            updates.append((node, added, hash_difference))
     except Exception:  # noqa: BLE001  (if it is an error of the user, `Commit` finds it too)
         _drop(copies, tracker)
         return False
 
+    # 3. Put the values in their places. What is still in `removed` has not turned up again, so it leaves the state.
     for child, item_type, node, place in moves:
-        child._type, child._parent, child._key = item_type, node, place
-    for node, added, difference in work:
+        child._type = item_type
+        child._parent = node
+        child._key = place
+    for node, added, hash_difference in updates:
         for key, value in added:
             node._replace(key, value)
-        node._add_hash(difference)
+        node._add_hash(hash_difference)
     if removed:
         detach(list(removed.values()), tracker)
     return True
 
 
 def _drop(copies: dict[int, Any], tracker: Tracker) -> None:
+    """Detach the tracked copies that a commit has made before it gave up."""
     for copy in copies.values():
-        tracker.compact_records -= copy._is_compact
+        if copy._is_compact:
+            tracker.compact_records -= 1
         copy._detach()

@@ -152,46 +152,62 @@ def intercept_writes(layout: ObjectLayout) -> None:
     Cloudpickle copies a class of `__main__` with these two functions and all that they refer to, and assigns the copies
     to the same class when it comes back. So they refer to no layout, and reach the nodes only through their module.
     """
-    cls, has_dict = layout.cls, layout.has_dict
+    cls = layout.cls
     if layout.is_frozen or cls in _intercepted:
         return
     _intercepted.add(cls)
-    set_attribute, delete_attribute = cls.__setattr__, cls.__delattr__
-    is_inherited = "__setattr__" not in vars(cls)
-    # Whether assigning a field runs no code of the user or of a library.
-    is_plain = has_builtin_setattr(cls)
+    set_attribute = cls.__setattr__
+    delete_attribute = cls.__delattr__
+    inherits_setattr = "__setattr__" not in vars(cls)
+    only_stores = has_builtin_setattr(cls)  # assigning a field runs no code of the user or of a library
+    has_dict = layout.has_dict
     may_be_compact = layout.is_plain_dict
 
+    # This runs for each assignment to an object of the class or of a subclass, whether or not the object is in a state.
+    # It is one function, because further calls would slow down all of these assignments.
     @functools.wraps(set_attribute)
     def set_tracked(self: Any, name: str, value: Any) -> None:
+        # Find the node of the object. For the class itself, this does the same as `find_node`, but faster.
         record: Any
-        if (is_own := type(self) is cls) and may_be_compact:  # as `find_node`, but faster
-            if type(record := self.__dict__) is dict:  # it is in no state, as while it is being created
+        if (is_exact_class := type(self) is cls) and may_be_compact:
+            # A compact node takes the place of the `__dict__`; see compact.py. So an object with a plain `__dict__`
+            # is in no state, as while it is being created.
+            if type(record := self.__dict__) is dict:
                 set_attribute(self, name, value)
                 return
-            if getattr(record, "_value", None) is not self:
+            if getattr(record, "_value", None) is not self:  # it is only a guarded dict, and not the object's node
                 record = nodes.RECORDS.get(id(self))
         else:
-            record = nodes.RECORDS.get(id(self)) if is_own else nodes.find_node(self)
+            record = nodes.RECORDS.get(id(self)) if is_exact_class else nodes.find_node(self)
+
         if record is not None:
-            field = record._type.immutable_fields.get(name) if is_plain and is_own else None
+            # A valid value for an immutable field is final at once, so that most commands need no commit. That requires
+            # a valid old value too, which is not certain once an earlier write has left this record to the commit.
+            field = record._type.immutable_fields.get(name) if only_stores and is_exact_class else None
             if field is not None and (record._change is None or record._change.before is None):
                 try:
                     is_valid = field.convert(value) is value
-                except TypeError:  # the command may still correct it
+                except TypeError:  # the command may still correct the value before it ends
                     is_valid = False
                 if is_valid:
                     record._write_final(name, getattr(self, name), value)
                     return
+            # The commit checks any other write when the command ends.
             value = record._before_write(name, value)
-        if type(self) is cls or not is_inherited:
+
+        # Store the value as Python would have done without this function. If the class had no `__setattr__` of its own,
+        # then for an object of a subclass, the order of that subclass's bases decides which one comes next.
+        if type(self) is cls or not inherits_setattr:
             set_attribute(self, name, value)
-        elif getattr(find_layout(self.__class__), "is_frozen", False):  # a struct loses its own check to this function
+        elif getattr(find_layout(self.__class__), "is_frozen", False):
+            # A frozen struct that derives from the class loses its own check to this function.
             raise AttributeError(f"immutable type: {type(self).__name__!r}")
         else:
             super(cls, self).__setattr__(name, value)
+
+        # pydantic may replace the `__dict__` in an assignment. Writes through `vars(record)` would then go unnoticed.
         if record is not None and has_dict and not isinstance(self.__dict__, GuardedDict):
-            nodes.RECORDS[id(self)]._guard_attributes()  # pydantic replaces the `__dict__`
+            nodes.RECORDS[id(self)]._guard_attributes()
 
     def delete_tracked(self: Any, name: str) -> None:
         if (record := nodes.find_node(self)) is not None:
