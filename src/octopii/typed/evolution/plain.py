@@ -322,26 +322,35 @@ def _own_kinds(value: Any) -> tuple[str, ...]:
 
 
 def _takes(node: ShapeNode, value: Any) -> bool:
-    """Whether a node takes a plain value, apart from the values within it.
+    """Whether a plain value has the right form for a node. The values within it are not checked here.
 
-    The number of a member and the array of a record are refused: they meant something else if the class has changed.
+    An enum takes no number, and a record takes no array, although they may be stored like that. If the class has
+    changed, the same number or position meant another member or field when it was stored.
     """
     kind = node.kind
     if kind == "record":
+        # The dict may leave out the tag, but must not have the tag of another record.
         return isinstance(value, dict) and (node.tag is None or value.get(node.tag_field, node.tag) == node.tag)
     if kind == "enum":
-        return isinstance(value, str) and (value in node.members or (type(value) is str and value in _values(node)))
+        # Ordinary text may be the name or the value of a member. A `MemberName` can only be a name.
+        if not isinstance(value, str):
+            return False
+        return value in node.members or (type(value) is str and value in _values(node))
     if kind == "flag":
-        return isinstance(value, abc.Set) and all(type(one) is int or one in node.members for one in value)
+        # The set has the names of members, and a number for the bits that have no name.
+        return isinstance(value, abc.Set) and all(type(item) is int or item in node.members for item in value)
     if kind == "Literal":
         return isinstance(value, type(node.value)) and value == node.value
     if kind == "dict":
         return isinstance(value, dict)
     if kind == "tuple":
         return isinstance(value, tuple | list) and len(value) == len(node.items)
-    if node.items:
+    if node.items:  # a list, a set, a deque, or a tuple of any length
         return isinstance(value, CONTAINERS)
-    return kind == "Any" or (str if type(value) is MemberName else type(value)) in _SCALARS.get(kind, ())
+    if kind == "Any":
+        return True
+    cls = str if type(value) is MemberName else type(value)
+    return cls in _SCALARS.get(kind, ())
 
 
 def _key_error(node: ShapeNode, value: dict[Any, Any]) -> str:

@@ -22,6 +22,7 @@ from octopii.typed.leniency import warn_once
 _COLLECTIONS = (list, tuple, set, frozenset, deque)
 
 _INERT_CLASSES = SCALARS - {datetime, time, UUID}
+"""The classes of simple values that `_convertible_classes` never reports."""
 
 _UTC_NAMES = frozenset(prefix + name for prefix in ("", "Etc/") for name in ("UTC", "UCT", "Universal", "Zulu"))
 
@@ -40,7 +41,9 @@ def report_conversions(where: str, value: Any, copy: Any, refuses: bool) -> None
     With `refuses`, raise `TypeError` instead.
     """
     given = _convertible_classes(value, refuses)
-    kept = given and _convertible_classes(copy, refuses)
+    if not given:
+        return
+    kept = _convertible_classes(copy, refuses)
     for cls in sorted(set(given), key=repr):  # the order within a set may differ between nodes
         if given.count(cls) <= kept.count(cls):
             continue
@@ -77,32 +80,40 @@ def _is_local_zone(zone: tzinfo | None) -> bool:
 
 
 def _convertible_classes(value: Any, refuses: bool) -> list[type]:
-    """Return the class of each part of a value that a conversion would make behave differently."""
+    """Return a class for each part of a value that a conversion would make behave differently.
+
+    `ZoneInfo` stands for a `datetime` with a zone, and `time` for a time of day with a zone. An enum member and a UUID
+    give their own classes. `refuses` says that the strict checks of `Replicated` apply, which count more zones.
+    """
     found: list[type] = []
     parts = [value]
-    seen = set()
-    for part in parts:  # it grows
+    seen_records = set()
+    for part in parts:  # containers and records add their contents to this list
         cls = part.__class__
         if refuses and isinstance(part, (datetime, time)):
+            # For the strict checks, a local zone of any library counts, even on a date on which its offset is 0.
             if _is_local_zone(part.tzinfo):
                 found.append(ZoneInfo if isinstance(part, datetime) else time)
         elif cls is datetime:
+            # For a warning, a `ZoneInfo` counts only if storing the time as UTC changes its hour.
             if type(part.tzinfo) is ZoneInfo and part.utcoffset():
                 found.append(ZoneInfo)
         elif cls in SCALARS and cls is not UUID:
             continue
         elif isinstance(part, (UUID, Enum)):
-            if not isinstance(part, (str, int)):  # a member of a `StrEnum` equals its value
+            # A member of a `StrEnum` or an `IntEnum` equals its plain value, so it may become that value.
+            if not isinstance(part, (str, int)):
                 found.append(cls)
         elif isinstance(part, _COLLECTIONS):
+            # A loop in Python over a long list of numbers or times would cost much more than storing the list.
+            # So these two tests, which loop in C, skip a collection in which nothing can be found.
             classes = set(map(type, part))
-            # A loop over a long list of numbers or times would cost much more than storing it.
-            is_utc = classes == {datetime} and all(map(is_, map(attrgetter("tzinfo"), part), repeat(UTC)))
-            if not (is_utc or classes <= _INERT_CLASSES):
+            has_only_utc = classes == {datetime} and all(map(is_, map(attrgetter("tzinfo"), part), repeat(UTC)))
+            if not (has_only_utc or classes <= _INERT_CLASSES):
                 parts += part
         elif isinstance(part, dict):
-            parts += (list(part), list(part.values()))
-        elif id(part) not in seen and (layout := find_layout(cls)):
-            seen.add(id(part))  # a private field of an attrs class is not encoded, so it may form a cycle
+            parts += (list(part), list(part.values()))  # as two lists, which the branch above may skip
+        elif id(part) not in seen_records and (layout := find_layout(cls)):
+            seen_records.add(id(part))  # a private field of an attrs class is not encoded, so it may form a cycle
             parts += [field for name, field in layout.read(part).items() if not layout.is_undeclared(name)]
     return found
