@@ -1,4 +1,9 @@
-"""Finds initial values that are generated, such as `secret: str = token_hex()`, so that each node has its own."""
+"""Finds initial values that are generated, such as `secret: str = token_hex()`, with which the nodes would differ.
+
+A value that `__init__` generates shows when two new instances are compared. A default in the class body is evaluated
+only once in each process, so all instances agree on it. Only its source shows that another process would get another
+value; see generator_calls.py.
+"""
 
 import ast
 import functools
@@ -20,22 +25,28 @@ _CHECKED_BY_1_7 = re.compile(r"(token|secret|uuid|choice|generate|(?<![a-z])(u?r
 """Release 1.7 checked only the calls that are spelled like this, and records with a generating factory, and it
 accepted every default with `next(`.
 
-The spelling never makes a default suspect. It only turns a refusal into a warning, because a program that started with
-that release has to start with this one.
+The spelling never makes a default suspect. A generated default that release 1.7 did not check gets a warning in place
+of the error, because a program that started with that release has to start with this one.
 """
 
 
 def require_constant_start(state_machine: object, other: object | None, fields: Mapping[str, StateField]) -> None:
-    """Raise `TypeError` for a field whose default is generated, or that differs in another new instance."""
+    """Raise `TypeError` for a field whose default is generated, or whose value differs in `other`.
+
+    `other` is a second new instance of the class. If it is None, only the defaults are checked.
+    """
     cls: type = type(state_machine)
     for name, value in vars(state_machine).items():
         if (field := fields.get(name)) is None:
             continue
-        encode = field.declared_type.codec.encode
-        # Most defaults are empty, and reading the source of a class takes long.
-        keeps_default = field.default and value == field.default
-        is_generated = keeps_default and _check_default(cls, name, field.declared_type)
-        if is_generated or (other is not None and encode(value) != encode(vars(other).get(name, value))):
+        is_generated = False
+        # Reading the source of a class takes long. So skip empty defaults, as most are, and those that were replaced.
+        if field.default and value == field.default:
+            is_generated = _check_default(cls, name, field.declared_type)
+        if not is_generated and other is not None:
+            encode = field.declared_type.codec.encode
+            is_generated = encode(value) != encode(vars(other).get(name, value))
+        if is_generated:
             with declaration(where := field.declared_type.where):
                 raise TypeError(f"{where} begins with another value each time, so the nodes would differ: {_REMEDY}")
 
@@ -53,9 +64,11 @@ def _check_default(cls: type, name: str, declared_type: DeclaredType) -> bool:
         return False
 
     source = ast.unparse(default)
-    was_checked = _CHECKED_BY_1_7.search(source.lower()) or calls.has_generating_factory
-    if was_checked and "next(" not in source and calls.always_varies(default):
+    was_suspect_in_1_7 = _CHECKED_BY_1_7.search(source.lower()) is not None or calls.has_generating_factory
+    was_checked_by_1_7 = was_suspect_in_1_7 and "next(" not in source
+    if was_checked_by_1_7 and calls.always_varies(default):
         return True
+    # Either the program may be correct, or it started with release 1.7. In both cases it has to start.
     text = f"{declared_type.where} has the default {source}, which may differ on each node: {_REMEDY}"
     warn_program(text, RuntimeWarning)
     return False
