@@ -12,7 +12,7 @@ results. `tests/test_interpreter.py` checks every mechanism, on every supported 
 - `thread_frames`, `thread_frame`, `coroutine_frames`: the watchdog, the apply monitor, the loop watcher and a job that
   has timed out say where the code is stuck.
 - `traceback_after`: the traceback of a failed job shows only the user's frames.
-- `error_origin`, `first_argument`: typed state tells the refusal of a command's input from an error of the host.
+- `error_origin`, `first_argument`: typed state tells an error about a command's input from an error of the host.
   A replica groups exceptions by their origin, and finds those that a check of Octopii has raised.
 - `has_exception_handler`, `referents`: a nested command copies pending values only if its exception might be caught,
   and only if the values have changed.

@@ -1,13 +1,13 @@
 """Which exceptions of a state machine are errors of one host, and so cannot be the result of a command.
 
 `MemoryError`, `SystemExit`, `OSError` (which includes `TimeoutError`) and SQLite's errors of disks and locks are local.
-But some of them can also be a *refusal* of a command's input:
+But some of them can also be an *input error*, which is about the input of a command:
 
 - The user's code raises an `OSError` without an errno, as in `raise PermissionError("not yours")`.
 - A library or a function in C raises an `OSError` for a bad value, as `gzip.decompress` does; see `_is_about_input`.
 - A parser of `argparse` exits, because it cannot parse a line.
 
-A refusal is a result if it comes from a class whose `transactional=True` is in effect, and no local error and no
+An input error is a result if it comes from a class whose `transactional=True` is in effect, and no local error and no
 library's timeout is among its causes and contexts. Older entries and other classes replay as they ran.
 
 No rule can know all faults of a host. Pillow, for example, raises a plain `OSError` both for a missing font and for a

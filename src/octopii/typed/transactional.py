@@ -13,7 +13,7 @@ _KEYWORD = "octopii.transactional"
 """The class attribute that holds the keyword. It is no identifier, so it cannot collide with a name of the user."""
 
 REPLICATED = "+Replicated"
-"""Is the class attribute of that base class. After the name of a class, it stands for the refusals of that class."""
+"""Is the class attribute of that base class. After the name of a class, it stands for that class's strict checks."""
 
 ALWAYS_TRANSACTIONAL = "octopii.always_transactional"
 """Is the class attribute of a base class whose commands are transactions even before the log says so.

@@ -23,7 +23,7 @@ from octopii.typed.leniency import warn_once
 from octopii.typed.transactional import has_replicated_base
 
 SAME_CODE = ContextVar("same_code", default=False)
-"""Whether a node restores a snapshot of its own code. A refusal could then keep a whole cluster from restarting.
+"""Whether a node restores a snapshot of its own code. An error could then keep a whole cluster from restarting.
 
 Code whose source cannot be read counts as the same, unless the program has another name.
 """
