@@ -1,4 +1,4 @@
-"""Refuses what could differ between the hosts of a cluster, or outlast a transaction. Each refusal names its remedy.
+"""Refuses what could differ between the hosts of a cluster, or outlast a transaction. Each error names its remedy.
 
 SQLite asks for each table, function and setting of a statement when it prepares it.
 """
@@ -201,7 +201,7 @@ class Restrictions:
     def _check_function(self, name: str) -> str:
         if self._has_functions and name in _PORTABLE_FUNCTIONS:
             return ""
-        if name == "regexp":  # the texts of refusals are replicated results, so they stay as they were released
+        if name == "regexp":  # these messages are replicated results, so they stay as they were released
             return "REGEXP is refused: one bad pattern could stop every member; use LIKE, or filter in your program"
         if name == "load_extension":
             return "load_extension() is refused: every member would need the same file"
