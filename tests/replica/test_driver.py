@@ -1,4 +1,4 @@
-"""The driver of real and simulated nodes: one turn, and a graceful shutdown."""
+"""The driver of real and simulated nodes: one pass, and a graceful shutdown."""
 
 import random
 from collections.abc import Callable
@@ -54,8 +54,8 @@ class Recorder:
         raise AssertionError("the stop waits for something")
 
 
-def test_a_turn_closes_the_clients_of_a_node_that_has_joined_a_cluster() -> None:
-    """The sync of the new cluster's first entries begins in the same turn."""
+def test_a_pass_closes_the_clients_of_a_node_that_has_joined_a_cluster() -> None:
+    """The sync of the new cluster's first entries begins in the same pass."""
     recorder = Recorder()
     recorder.replica.tick(0.1, 10**8)
     recorder.driver.run_pass()

@@ -3,8 +3,9 @@
 The log names a class as "<part>:<class>", with the part of a composite that it runs in, or as "<class>". Once a name is
 in the log, it stays active. A class that takes the place of a named one counts as renamed.
 
-From cluster version 8 on, "<name>+Replicated" begins the refusals of that base class, and "<name>-Replicated" ends
-them. In between, they also hold for a class without the base class, so that old and new code agree on each command.
+From cluster version 8 on, "<name>+Replicated" begins the strict checks of that base class, and "<name>-Replicated"
+ends them. In between, they also hold for a class without the base class, so that old and new code agree on each
+command.
 """
 
 from collections.abc import Iterable
@@ -18,7 +19,7 @@ _NOT_REPLICATED = "-Replicated"
 
 
 def names_strict_checks(name: str) -> bool:
-    """Whether a declared or pending name stands for the refusals of `Replicated`, and not for the keyword."""
+    """Whether a declared or pending name stands for the strict checks of `Replicated`, and not for the keyword."""
     return name.endswith((REPLICATED, _NOT_REPLICATED))
 
 
@@ -38,15 +39,15 @@ class TransactionalClasses:
         """The names in the log."""
         self.pending: tuple[str, ...] = self.declared
         """The names that the log still lacks, until the classes behave as they are declared."""
-        self._refusing: set[str] = set()
+        self._strict_names: set[str] = set()
 
     @property
     def in_effect(self) -> dict[ClassKey, bool]:
-        """For each class with the keyword, whether its commands are transactions now. Refusals add a key."""
+        """For each class with the keyword, whether its commands are transactions now. Strict checks add a key."""
         # A class may run in several parts.
         names = sorted(self._with_keyword, key=lambda name: name not in self.pending)
         found = {class_key(cls): name not in self.pending for name in names for cls in self._classes[name]}
-        return found | {class_key(cls, REPLICATED): True for name in self._refusing for cls in self._classes[name]}
+        return found | {class_key(cls, REPLICATED): True for name in self._strict_names for cls in self._classes[name]}
 
     def set_activated(self, names: Iterable[str]) -> str:
         """Replace the activated names. If this program lacks the keyword for one, return it and change nothing."""
@@ -54,7 +55,8 @@ class TransactionalClasses:
         for end in [name for name in given if name.endswith(_NOT_REPLICATED)]:
             given -= {end, end.removesuffix(_NOT_REPLICATED) + REPLICATED}
         activated = tuple(sorted(given))
-        pending, refusing = set(self.declared), set()
+        pending = set(self.declared)
+        strict_names = set()
         for name in activated:
             logged = name.removesuffix(REPLICATED)
             own = self._own_name(logged, activated)
@@ -63,11 +65,13 @@ class TransactionalClasses:
             if name == logged:
                 pending.discard(own)
                 continue
-            refusing.add(own)
+            strict_names.add(own)
             pending.discard(own + REPLICATED)
             if own + REPLICATED not in self.declared:
                 pending.add(logged + _NOT_REPLICATED)
-        self.activated, self.pending, self._refusing = activated, tuple(sorted(pending)), refusing
+        self.activated = activated
+        self.pending = tuple(sorted(pending))
+        self._strict_names = strict_names
         return ""
 
     def _own_name(self, name: str, activated: tuple[str, ...]) -> str:

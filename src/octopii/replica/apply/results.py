@@ -10,12 +10,10 @@ REJECTED: Final = CommandErrorResult("")
 """What replicas compare of an error from cluster version 2 on. Two programs may word it differently."""
 
 
-def command_error_result(refusal: CommandError) -> CommandResult:
+def command_error_result(error: CommandError) -> CommandResult:
     """Convert a `CommandError` to a result."""
-    text = exception_text(refusal)
-    return (
-        CommandErrorResult(text) if refusal.encoded_error is None else DeclaredErrorResult(text, *refusal.encoded_error)
-    )
+    text = exception_text(error)
+    return CommandErrorResult(text) if error.encoded_error is None else DeclaredErrorResult(text, *error.encoded_error)
 
 
 def require_bytes(result: object) -> bytes:

@@ -153,7 +153,7 @@ class Statistics:
     def on_soft_state(self, state: SoftState) -> None:
         """The leader, this node's role or the term has changed."""
         campaigned = self._last_state.role in (Role.CANDIDATE, Role.LEADER)
-        # An election that is won within one turn is only seen by its result.
+        # An election that is won within one pass of the driver is only seen by its result.
         if state.role is Role.CANDIDATE or (state.role is Role.LEADER and not campaigned):
             self.elections += 1
         if state.leader and (state.leader, state.term) != (self._last_state.leader, self._last_state.term):
