@@ -1,4 +1,4 @@
-"""Calls wait for their turn, and large bodies for room."""
+"""Calls wait for a slot, and large bodies for room."""
 
 import asyncio
 import contextlib
@@ -109,7 +109,7 @@ def test_calls_that_wait_do_not_keep_probes_out(serve: Serve) -> None:
     assert status_on(waiting[0]) == 503
 
 
-def test_a_client_that_does_not_read_loses_its_turn(node: BlockingNode, serve: Serve) -> None:
+def test_a_client_that_does_not_read_loses_its_slot(node: BlockingNode, serve: Serve) -> None:
     """Its response is in memory, so it counts as a call in progress."""
     node.kv.put("large", b"\xff" * 400_000)
     url, clients = serve(MAX_CALLS=1, HURRIED_CLIENT_SECONDS=0.02, WATCH_SECONDS=0.02)
@@ -182,11 +182,11 @@ def test_shed_refuses_only_old_calls_of_the_same_kind(monkeypatch, method, timeo
     monkeypatch.setattr(admission, "KEPT_SECONDS", kept_seconds)
 
     async def wait_behind_another() -> None:
-        turns, first = Admission(), new_request()
-        await turns.admit(first, 10, "a")
-        waiting = asyncio.create_task(turns.admit(new_request(), 10, "a"))
+        gate, first = Admission(), new_request()
+        await gate.admit(first, 10, "a")
+        waiting = asyncio.create_task(gate.admit(new_request(), 10, "a"))
         await asyncio.sleep(0)
-        turns.shed(method, timeout)
+        gate.shed(method, timeout)
         first.end()
         await waiting
 
@@ -196,7 +196,7 @@ def test_shed_refuses_only_old_calls_of_the_same_kind(monkeypatch, method, timeo
 
 def test_admission_forgets_idle_methods() -> None:
     """Otherwise each check for waiting calls would visit every method and timeout that was ever used."""
-    turns, call = Admission(), new_request()
-    asyncio.run(turns.admit(call, 10, "a"))
+    gate, call = Admission(), new_request()
+    asyncio.run(gate.admit(call, 10, "a"))
     call.end()
-    assert not turns._method_turns
+    assert not gate._method_turns

@@ -64,7 +64,7 @@ def node(octopii_cluster) -> BlockingNode:
 
 @pytest.fixture
 def url(node: BlockingNode, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
-    """A server with room for less than one large response, and two turns. It is patient with those who do not read."""
+    """A server with room for less than one large response, and two slots. It is patient with those who do not read."""
     monkeypatch.setattr(admission, "MAX_RESPONSES_BYTES", SIZE // 2)
     monkeypatch.setattr(admission, "MAX_CALLS", 2)
     for name in ("CLIENT_SECONDS", "HURRIED_CLIENT_SECONDS", "STALLED_CLIENT_SECONDS"):
@@ -83,7 +83,7 @@ def stall(clients: Clients, path: str) -> socket.socket:
 
 @pytest.mark.parametrize("holder", ["/v1/kv/large/a", "/v1/watch/large/?prefix=true", "/v1/watch/large/a?after={}"])
 def test_large_responses_wait_for_room_and_small_ones_do_not(node: BlockingNode, url: str, holder: str) -> None:
-    """Those who wait hold no turn, and get their whole response when the slow client has left."""
+    """Those who wait hold no slot, and get their whole response when the slow client has left."""
     with Clients(url) as clients, ThreadPoolExecutor(3) as threads:
         slow = stall(clients, holder.format(node.kv.get("large/a").revision - 1))
         value, page, result = (
@@ -246,7 +246,7 @@ async def never(*_arguments: object, **_options: object) -> None:
 def test_reads_of_prefixes_that_wait_for_each_other_hold_up_no_write(
     node: BlockingNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Only eight are computed at once. The others must not keep all the turns."""
+    """Only eight are computed at once. The others must not keep all the slots."""
     monkeypatch.setattr(keys, "read_first_page", never)
 
     async def play() -> None:

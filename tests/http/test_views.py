@@ -176,7 +176,7 @@ def test_keys_and_locks_are_listed_and_mistakes_are_named(node, url):
 
 @pytest.mark.slow
 def test_every_view_is_a_call(node, url, monkeypatch):
-    """Each is described, refuses other sites, needs `calls=True` where it is mounted, and waits for a turn."""
+    """Each is described, refuses other sites, needs `calls=True` where it is mounted, and waits for a slot."""
     assert statuses(url) == ({200, 404}, {200})
     assert statuses(url, {"Origin": "http://other.test"}) == statuses(url, {"Host": "other.test:1"}) == ({403}, {403})
     paths = request(url, "v1/openapi.json").json["paths"]
@@ -187,10 +187,10 @@ def test_every_view_is_a_call(node, url, monkeypatch):
     with serving(program) as top:
         assert (statuses(f"{top}off/"), statuses(f"{top}on/")) == (({403}, {403}), ({200, 404}, {200}))
 
-    async def refuse_turn(*_arguments, **_options):
-        raise admission.Problem(503, "no turn")
+    async def refuse_slot(*_arguments, **_options):
+        raise admission.Problem(503, "no slot")
 
-    monkeypatch.setattr(admission.Admission, "admit", refuse_turn)
+    monkeypatch.setattr(admission.Admission, "admit", refuse_slot)
     assert statuses(url) == ({503}, {503})
 
 

@@ -6,7 +6,7 @@
 
 The package needs `pip install 'octopii[http]'`. It calls a node only as a client would.
 
-admission        calls wait for their turn, and large bodies for room
+admission        calls wait for a slot, and large bodies for room
 application      the paths, and what each says about the node
 asgi             carries requests of another server, for an application that is mounted
 calls            calls of a typed state machine with JSON

@@ -1,6 +1,6 @@
-"""Lets calls wait for their turn, so that any number of clients needs a limited amount of memory.
+"""Lets calls wait for a slot, so that any number of clients needs a limited amount of memory.
 
-A call with a large body first waits for room, and only then is the body read. With its body, it waits for a turn. It
+A call with a large body first waits for room, and only then is the body read. With its body, it waits for a slot. It
 keeps both until its response has been sent. So clients that are slow to send hold up no small call. Large responses
 have room of their own; `results.py` says when they take it.
 """
@@ -21,7 +21,7 @@ MAX_CALLS = 256
 """Maximum number of calls in progress. Their results are in memory."""
 
 MAX_METHOD_CALLS = 192
-"""The same for one method's calls with similar timeouts, so that an overloaded method leaves turns for the rest."""
+"""The same for one method's calls with similar timeouts, so that an overloaded method leaves slots for the rest."""
 
 KEPT_SECONDS = 1.0
 """When the node refuses a call for its wait, those that have waited for longer behind it are refused too."""
@@ -134,19 +134,19 @@ class Room:
 
 
 class Admission:
-    """The turns and the room of one application."""
+    """The slots and the room of one application."""
 
     def __init__(self) -> None:
-        self._turns = Quota(MAX_CALLS)
+        self._slots = Quota(MAX_CALLS)
         self._method_turns = WeakValueDictionary[tuple[str, int], Quota]()
-        """By method and class of timeout. A quota lasts while a call holds it or waits for it."""
+        """The slots by method and class of timeout. A quota lasts while a call holds it or waits for it."""
         self._room = Quota(MAX_BODIES_BYTES)
         self._responses = Quota(MAX_RESPONSES_BYTES)
 
     @property
     def is_crowded(self) -> bool:
-        """Whether calls wait for a turn."""
-        return any(turns.waiting for turns in (self._turns, *self._method_turns.values()))
+        """Whether calls wait for a slot."""
+        return any(slots.waiting for slots in (self._slots, *self._method_turns.values()))
 
     @property
     def is_short_of_room(self) -> bool:
@@ -156,45 +156,46 @@ class Admission:
     def room_for_response(self, request: Request) -> Room:
         """Return empty room, which is given back at the end of the request.
 
-        A call that has to wait for room gives up its turn for good, so that large responses hold up no small call.
+        A call that has to wait for room gives up its slot for good, so that large responses hold up no small call.
         """
 
-        def give_up_turn() -> None:
-            for turns in (self._turns, *self._method_turns.values()):
-                if turns.give_back in request.on_end:
-                    request.on_end.remove(turns.give_back)
-                    turns.give_back()
+        def give_up_slot() -> None:
+            for slots in (self._slots, *self._method_turns.values()):
+                if slots.give_back in request.on_end:
+                    request.on_end.remove(slots.give_back)
+                    slots.give_back()
 
-        room = Room(self._responses, give_up_turn)
+        room = Room(self._responses, give_up_slot)
         request.on_end.append(room.resize)
         return room
 
     def refuse_oldest(self, before: float, count: int) -> None:
-        """Refuse up to `count` calls that wait for a turn, and as many that wait for room, since before a time."""
-        for quota in (self._turns, self._room, self._responses, *self._method_turns.values()):
+        """Refuse up to `count` calls that wait for a slot, and as many that wait for room, since before a time."""
+        for quota in (self._slots, self._room, self._responses, *self._method_turns.values()):
             quota.refuse_oldest(before, count)
 
     def shed(self, method: str, timeout: float) -> None:
         """The node has refused such a call. Shorten the queue behind it, which would outlast the overload."""
-        self._turns_for(method, timeout).refuse_oldest(time.monotonic() - KEPT_SECONDS, MAX_METHOD_CALLS)
+        self._slots_for(method, timeout).refuse_oldest(time.monotonic() - KEPT_SECONDS, MAX_METHOD_CALLS)
 
-    def _turns_for(self, method: str, timeout: float) -> Quota:
+    def _slots_for(self, method: str, timeout: float) -> Quota:
         return self._method_turns.setdefault((method, timeout_class(timeout)), Quota(MAX_METHOD_CALLS))
 
     async def admit(self, request: Request, timeout: float, method: str = "") -> tuple[bytes, float]:
-        """Wait for the body and for a turn. Return the body and what is left of the timeout; raises `Problem`."""
-        body, turns = request.body, self._turns
-        method_turns = self._turns_for(method, timeout) if method else None
+        """Wait for the body and for a slot. Return the body and what is left of the timeout; raises `Problem`."""
+        body = request.body
+        slots = self._slots
+        method_slots = self._slots_for(method, timeout) if method else None
         if body is None:
             body, timeout = await self._read_body(request, timeout)
-        if method_turns is not None:
-            timeout = await method_turns.take(1, timeout)
-            request.on_end.append(method_turns.give_back)
-        if turns.free:  # then nobody waits
-            turns.free -= 1
+        if method_slots is not None:
+            timeout = await method_slots.take(1, timeout)
+            request.on_end.append(method_slots.give_back)
+        if slots.free:  # then nobody waits
+            slots.free -= 1
         else:
-            timeout = await turns.take(1, timeout)
-        request.on_end.append(turns.give_back)
+            timeout = await slots.take(1, timeout)
+        request.on_end.append(slots.give_back)
         return body, timeout
 
     async def _read_body(self, request: Request, timeout: float) -> tuple[bytes, float]:
