@@ -101,55 +101,73 @@ class BatchBuilder:
         return any(batch.request_id and batch.address != current for batch in self.session.open_batches.values())
 
     def _take_calls(self, session: ClientSession) -> list[PendingCall]:
-        """Take the calls of the next batch from the queue; returns none while the window is full."""
-        limits, waiting = self._limits, self._calls.waiting
+        """Take the calls of the next batch from the front of the queue; returns none while the window is full.
+
+        The batch ends before the first call that does not fit. Cancelled and paused calls leave the queue on the way.
+        """
+        limits = self._limits
+        waiting = self._calls.waiting
         calls: list[PendingCall] = []
-        count = size = header_bytes = 0
+        command_count = command_bytes = header_bytes = 0  # of `calls` together with the call that is being considered
         while waiting:
             call = waiting[0]
-            if call.waiters and any(map(is_cancelled, call.waiters)) and not self._drop_cancelled(call):
-                self._calls.resolve(waiting.popleft(), [])
-                continue
+            if call.waiters and any(map(is_cancelled, call.waiters)):
+                self._drop_cancelled(call)
+                if not call.commands:
+                    self._calls.resolve(waiting.popleft(), [])
+                    continue
+
+            # While earlier commands wait for the end of a pause, this call waits behind them. If it were sent, it would
+            # overtake them when the pause ends. Only the probe and the calls of the store go on (see `PausedCommands`).
             paused = self._calls.paused
             if (paused.calls or paused.batches or paused.probe) and not call.for_store and call is not paused.probe:
-                paused.add(waiting.popleft())  # behind the earlier ones
+                paused.add(waiting.popleft())
                 continue
-            count += len(call.commands)
-            size += call.size
+
+            command_count += len(call.commands)
+            command_bytes += call.size
             if call.headers:
                 header_bytes += len(call.headers) + HEADERS_OVERHEAD_BYTES
-            if calls and header_bytes > MAX_BATCH_HEADER_BYTES:
-                break
-            if calls and (
-                call.needs_own_batch
-                or calls[0].needs_own_batch
-                or call.min_version != calls[0].min_version
-                or call.for_store is not calls[0].for_store
-            ):
-                break
-            if calls and not call.for_store and self.node_throttles:
-                spread = abs(call.deadline - calls[0].deadline)
-                if count > self.size.calls or spread > DEADLINE_SPREAD_SECONDS:
+
+            # A call is never split, so the limits of a batch only decide whether a further call joins the first call.
+            if calls:
+                first = calls[0]
+                if header_bytes > MAX_BATCH_HEADER_BYTES:
                     break
-            if calls and (count > limits.max_batch_commands or size > limits.max_batch_bytes):
+                if call.needs_own_batch or first.needs_own_batch:
+                    break
+                if call.min_version != first.min_version or call.for_store is not first.for_store:
+                    break  # a request names one state machine and one version for all of its commands
+                if not call.for_store and self.node_throttles:
+                    # A batch runs as a whole, so a long batch makes all other callers wait. A busy node also refuses
+                    # a batch as a whole, so its calls need nearly the same deadline.
+                    deadline_spread = abs(call.deadline - first.deadline)
+                    if command_count > self.size.calls or deadline_spread > DEADLINE_SPREAD_SECONDS:
+                        break
+                if command_count > limits.max_batch_commands or command_bytes > limits.max_batch_bytes:
+                    break
+
+            # An empty window accepts one call of any size, because that call could otherwise never be sent.
+            if (calls or session.open_batches) and not session.has_room(command_count, command_bytes):
                 break
-            if (calls or session.open_batches) and not session.has_room(count, size):
-                break  # an empty window accepts one call of any size, which could otherwise never be sent
             calls.append(waiting.popleft())
         return calls
 
-    def _drop_cancelled(self, call: PendingCall) -> bool:
-        """Remove the cancelled commands of a call without sequence numbers; returns whether any are left."""
+    def _drop_cancelled(self, call: PendingCall) -> None:
+        """Remove the cancelled commands of a call without sequence numbers. There may be none left."""
         assert call.waiters is not None
-        kept = [pair for pair in zip(call.commands, call.waiters, strict=True) if not is_cancelled(pair[1])]
-        call.commands[:], call.waiters[:] = [command for command, _ in kept], [waiter for _, waiter in kept]
-        size = sum(map(len, call.commands))
-        self._calls.pending_bytes, call.size = self._calls.pending_bytes - call.size + size, size
-        return bool(kept)
+        pairs = zip(call.commands, call.waiters, strict=True)
+        kept = [(command, waiter) for command, waiter in pairs if not is_cancelled(waiter)]
+        call.commands[:] = [command for command, _ in kept]
+        call.waiters[:] = [waiter for _, waiter in kept]
+        kept_bytes = sum(map(len, call.commands))
+        self._calls.pending_bytes -= call.size - kept_bytes
+        call.size = kept_bytes
 
     def on_session_opened(self, reply: OpenSessionReply, now: float) -> None:
         """Use a new session for the next batches."""
-        limits, self._pending_session = self._limits, None
+        limits = self._limits
+        self._pending_session = None
         self.session = ClientSession(
             reply.session,
             window_calls=limits.session_window_calls,
