@@ -1,9 +1,17 @@
-"""The reference of the simulator knows which calls were executed."""
+"""The reference of the simulator knows which calls were executed, and its ledger of jobs notices a broken rule."""
 
+from types import SimpleNamespace
+
+import pytest
+
+from octopii.jobs.messages import JobOptions, JobRecord, TaskLimits
 from octopii.machines import KvStateMachine
 from octopii.raft import Entry, EntryKind
 from octopii.replica.apply.work import ApplyWork
-from octopii.sim.checks.invariants import Reference
+from octopii.sim.checks.invariants import Reference, Violation
+from octopii.sim.traffic.jobs import JobLedger
+from octopii.store.messages import encode
+from octopii.version import JOB_ORDER_VERSION
 from octopii.wire import entries
 
 
@@ -23,3 +31,39 @@ def test_a_call_behind_the_effects_of_a_precopy_counts_as_executed():
     reference.follow(next_entry(entries.Effects(after=0, last=1, size=1, piece=b"."), batch))
     reference.advance(2)
     assert reference.executed() == {(opened.session, 0, b"SET a b")}
+
+
+def job(state, job_id=1, **fields):
+    return JobRecord(job_id, "sync", encode(0), state, at=0.0, enqueued_at=0.0, changed_at=0.0, **fields)
+
+
+def follow(ledger, jobs):
+    """Show the ledger a built-in state with these jobs."""
+    index = SimpleNamespace(jobs={each.id: each for each in jobs})
+    table = SimpleNamespace(index=index, states=SimpleNamespace(monotonic=0.0))
+    ledger.follow(SimpleNamespace(jobs=table, version=JOB_ORDER_VERSION))
+
+
+UNIQUE = JobOptions(is_unique=True)
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "rule"),
+    [
+        pytest.param(job("succeeded", attempts=1, result=encode(1)), [job("queued")], "results", id="result undone"),
+        pytest.param(job("queued"), [job("succeeded", attempts=2, result=encode(1))], "results", id="late result"),
+        pytest.param(job("queued", headers=b"trace"), [job("queued")], "headers", id="headers dropped"),
+        pytest.param(
+            job("queued", options=UNIQUE),
+            [job("queued", options=UNIQUE), job("queued", job_id=2, options=UNIQUE)],
+            "unique",
+            id="unique job made twice",
+        ),
+    ],
+)
+def test_the_ledger_of_jobs_names_the_rule_that_a_change_breaks(before, after, rule):
+    ledger = JobLedger(TaskLimits(1))
+    follow(ledger, [before])
+    with pytest.raises(Violation) as caught:
+        follow(ledger, after)
+    assert caught.value.rule == rule

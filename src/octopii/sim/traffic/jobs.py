@@ -116,35 +116,33 @@ class JobLedger:
         self._starts, self.in_order, self._followed_at = {}, set(), 0.0
 
     def follow(self, built_in: BuiltInState) -> None:
-        """Check what the reference has applied, which may be several entries."""
-        self.built_in, jobs = built_in, built_in.jobs.index.jobs
+        """Check what the reference has applied, which may be several entries.
+
+        `self.jobs` has the records of the previous call until all checks are done, so that they can compare the two.
+        """
+        self.built_in = built_in
+        jobs = built_in.jobs.index.jobs
         if jobs == self.jobs:
             return
         if lost := self.jobs.keys() - jobs.keys() - self.may_expire:
             raise Violation("jobs", f"job {min(lost)} is gone: {self.jobs[min(lost)]}")
+
         for job in sorted(jobs.values(), key=lambda each: each.id):
             old = self.jobs.get(job.id)
             if job.id not in self._seen:
                 self._check_new(job, jobs)
-            if old is not None and old.state == "succeeded" and job != old:
-                raise Violation("results", f"{old} has become {job}")
-            if job.state == "succeeded" and job.result != encode(job.attempts):
-                raise Violation("results", f"the result of attempt {_decode(job.result)} is recorded for {job}")
-            if old is not None and job.state != "succeeded" and job.headers != old.headers:
-                raise Violation("headers", f"{old} has become {job}")
-            is_behind = job.failures or job.postponements or job.losses >= SUSPECT_LOSSES
-            if is_behind or job.state == "delayed" or (job.attempts and built_in.version < JOB_ORDER_VERSION):
+            _check_result_and_headers(job, old)
+            if _may_have_lost_its_place(job, built_in.version):
                 self.in_order.discard(job.id)
-            if job.state == "running" and (old is None or old.attempts < job.attempts):
+            has_new_attempt = job.state == "running" and (old is None or old.attempts < job.attempts)
+            if has_new_attempt:
                 if job.task == LIMITED:
                     self._check_start(job, jobs, built_in.jobs.states)
                 self._check_order(job, jobs)
-        waiting = Counter((job.limit_key, job.arguments) for job in jobs.values() if _is_mergeable(job))
-        if max(waiting.values(), default=0) > 1:
-            raise Violation(
-                "unique", f"several unique jobs wait with key and arguments {waiting.most_common(1)[0][0]!r}"
-            )
-        self.jobs, self._followed_at = dict(jobs), built_in.jobs.states.monotonic
+        _check_unique(jobs)
+
+        self.jobs = dict(jobs)
+        self._followed_at = built_in.jobs.states.monotonic
 
     def _has_never_run(self, job: JobRecord) -> bool:
         """Whether the cluster can know that no worker has begun the job."""
@@ -224,6 +222,36 @@ class JobLedger:
             is_free = job.state == "queued" and job.losses < SUSPECT_LOSSES and job.id not in running
             if is_free and table.index.tasks[job.task].has_room(job.limit_key):
                 raise Violation("wake-ups", f"job {job.id} is queued, and nothing wakes a worker that has room")
+
+
+def _check_result_and_headers(job: JobRecord, old: JobRecord | None) -> None:
+    """Check a job against its previous record, if it has one."""
+    if old is not None and old.state == "succeeded" and job != old:
+        raise Violation("results", f"{old} has become {job}")
+    if job.state == "succeeded":
+        # A simulated worker returns the number of its attempt, so the result shows whose outcome was recorded.
+        if job.result != encode(job.attempts):
+            raise Violation("results", f"the result of attempt {_decode(job.result)} is recorded for {job}")
+    elif old is not None and job.headers != old.headers:  # a job keeps its headers until it has succeeded
+        raise Violation("headers", f"{old} has become {job}")
+
+
+def _may_have_lost_its_place(job: JobRecord, cluster_version: int) -> bool:
+    """Whether later jobs may start before this job without breaking the rule "order"."""
+    if job.failures or job.postponements or job.state == "delayed":
+        return True
+    if job.losses >= SUSPECT_LOSSES:  # a job that is suspected of killing its workers waits in a separate queue
+        return True
+    # Only from `JOB_ORDER_VERSION` on does a job that returns from a worker keep its place.
+    return job.attempts > 0 and cluster_version < JOB_ORDER_VERSION
+
+
+def _check_unique(jobs: dict[int, JobRecord]) -> None:
+    """Check that no two unique jobs with the same key and arguments wait for their first attempt."""
+    waiting = Counter((job.limit_key, job.arguments) for job in jobs.values() if _is_mergeable(job))
+    if max(waiting.values(), default=0) > 1:
+        key_and_arguments, _ = waiting.most_common(1)[0]
+        raise Violation("unique", f"several unique jobs wait with key and arguments {key_and_arguments!r}")
 
 
 def _is_unique(job: JobRecord) -> bool:
