@@ -174,25 +174,27 @@ class RetryPolicy:
                 self._calls.fail(call, ConnectionLost("the call was cancelled after a try that may have been applied"))
 
     def handle_failure(self, pending: PendingSend, failure: Failure, now: float) -> None:
-        """Handle the failure of a request, as the table says."""
-        kind, endpoints = failure.kind, self._inflight.endpoints
-        is_pinned = not self._limits.connection.follow_leader
-        is_halted = kind is FailureKind.SHUTTING_DOWN and failure.detail == HALTED
-        # A node that sends calls to the leader after the client has left must not drive it from its new node.
+        """Handle the failure of a request, as the table in the module's docstring says."""
+        kind = failure.kind
+        endpoints = self._inflight.endpoints
+        # A failure that sends a call on to the leader can arrive after the client has left that node. Such a late
+        # failure says nothing about the node that the client uses now, and must not drive the client away from it.
         has_left = bool(failure.leader) and endpoints.current not in (None, pending.address)
+
         if kind in _LOST_KINDS and not pending.is_idempotent:
-            self._fail_callers(pending, failure)
+            self._fail_callers(pending, failure)  # the request may have had its effect, and must not have it twice
         elif kind in _LOST_KINDS:
             pending.mark_lost()
             if not has_left:
                 # A node that lost its leader or its leadership, and knows no other leader, may be partitioned.
-                endpoints.on_refusal(now, try_other_node=not failure.leader and not is_pinned)
+                may_be_partitioned = not failure.leader
+                endpoints.on_refusal(now, try_other_node=may_be_partitioned and self._limits.connection.follow_leader)
             self.retry([pending])
-        elif (is_pinned and (kind in _REFUSED_KINDS or is_halted)) or (
-            kind in _FINAL_KINDS and not isinstance(pending, PendingRequest | PendingSubscription)
-        ):
+        elif self._concerns_all_waiting_calls(pending, failure):
             self._fail_refused(pending, failure)
         elif kind in _TRANSIENT_KINDS or isinstance(pending, PendingSessionOpen) or pending.may_retry(kind):
+            # Another node, or the same node later, may accept the request. If the failure names a leader, the client
+            # follows that hint. Otherwise it waits after NO_LEADER, and dials another node after any other refusal.
             self.last_refusal = failure
             if not has_left:
                 endpoints.on_refusal(now, try_other_node=kind is not FailureKind.NO_LEADER and not failure.leader)
@@ -203,6 +205,16 @@ class RetryPolicy:
             self._handle_batch_failure(pending, failure, now)
         else:
             self._fail_callers(pending, failure)
+
+    def _concerns_all_waiting_calls(self, pending: PendingSend, failure: Failure) -> bool:
+        """Whether a refusal is final, not only for this request, but also for the proposals that are not sent yet."""
+        # A node's own calls always go to that node. If it has halted or is no member, there is no other node to try.
+        has_only_one_node = not self._limits.connection.follow_leader
+        is_halted = failure.kind is FailureKind.SHUTTING_DOWN and failure.detail == HALTED
+        if has_only_one_node and (failure.kind in _REFUSED_KINDS or is_halted):
+            return True
+        is_for_proposals = not isinstance(pending, PendingRequest | PendingSubscription)
+        return failure.kind in _FINAL_KINDS and is_for_proposals
 
     def _fail_refused(self, pending: PendingSend, failure: Failure) -> None:
         """Fail the affected calls: their only node has halted or is no member, or the cluster accepts no calls."""
@@ -265,36 +277,65 @@ class RetryPolicy:
             if call.id in self._calls.by_id:
                 error = error_from_failure(failure)
                 if isinstance(pending, PendingBatch) and not isinstance(error, NotApplied | OutcomeUnknown | Rejected):
-                    cause, error = error, OutcomeUnknown(f"{type(error).__name__}: {failure.text}")
+                    cause = error
+                    error = OutcomeUnknown(f"{type(cause).__name__}: {failure.text}")
                     error.__cause__ = cause
                 self._calls.fail(call, error)
 
     def timeout_error(self, call: PendingCall) -> OctopiiError:
-        """Return the exception for a call whose deadline has passed."""
-        pending, endpoints = call.pending_send, self._inflight.endpoints
-        changes_nothing = isinstance(pending, PendingRequest) and pending.is_idempotent and call.refusal is not None
-        if not call.certainly_not_applied and not changes_nothing:
-            text = "timed out; the call may have been applied, or may still be"
-            if pending is not None and pending.runs_user_query:
-                text = "timed out before the query had returned"
-            reasons = format_reasons(endpoints.unreachable) if endpoints.tried_all else ""
-            return CallTimeout(f"{text}; no node is reachable now: {reasons}" if reasons else text)
-        is_outage = endpoints.current is None or self.last_refusal is not None  # nothing resets `next_wake` then
-        was_collected = self._batches.next_wake < math.inf and not is_outage
-        if call.pending_send is None and (self._batches.would_overtake or was_collected):
+        """Return the exception for a call whose deadline has passed.
+
+        That is `CallTimeout` if the outcome is open. Otherwise the exception names what has held the call up.
+        """
+        pending = call.pending_send
+        # A request that changes nothing, such as a query, has no outcome to be in doubt about. If a node has refused
+        # it, the caller gets the reason, for example `NoLeader`, even if another try is in flight or was lost.
+        is_refused_read = isinstance(pending, PendingRequest) and pending.is_idempotent and call.refusal is not None
+        if not call.certainly_not_applied and not is_refused_read:
+            return self._no_reply_error(pending)
+
+        is_unsent = pending is None
+        if is_unsent and self._holds_back_commands():
             return OverloadTimeout("the cluster is overloaded: this call has timed out behind earlier ones, unsent")
+
         refusal = call.refusal or self.last_refusal
         if refusal is not None and refusal.kind in NOT_APPLIED_KINDS:
             error = error_from_failure(refusal)
-            if not isinstance(error, RefusedError):  # a refusal concerns one node, not the cluster
+            if not isinstance(error, RefusedError):  # a `RefusedError` concerns one node, not the cluster
                 return error
-        if call.pending_send is None and self._batches.session is not None and self._batches.session.open_batches:
+
+        session = self._batches.session
+        if is_unsent and session is not None and session.open_batches:
             return Overloaded("the session's window was full until the deadline", limit="session_window_calls")
-        if endpoints.refusal is not None:
+
+        endpoints = self._inflight.endpoints
+        if endpoints.refusal is not None:  # every configured address has refused the connection
             return endpoints.refusal
-        dialled = dict.fromkeys(endpoints.dialled, "no reply yet")
-        text = refusal.text if refusal else format_reasons(dialled | endpoints.unreachable) or "timed out"
+        if refusal is not None:
+            text = refusal.text
+        else:
+            dialled = dict.fromkeys(endpoints.dialled, "no reply yet")
+            text = format_reasons(dialled | endpoints.unreachable) or "timed out"
         return NoLeader(f"no leader was reachable in time: {text}", unreachable=endpoints.unreachable)
+
+    def _no_reply_error(self, pending: PendingSend | None) -> CallTimeout:
+        """Return the exception for a call with a try that is still in flight, or was lost."""
+        if pending is not None and pending.runs_user_query:
+            text = "timed out before the query had returned"
+        else:
+            text = "timed out; the call may have been applied, or may still be"
+        endpoints = self._inflight.endpoints
+        if endpoints.tried_all and (reasons := format_reasons(endpoints.unreachable)):
+            text += f"; no node is reachable now: {reasons}"
+        return CallTimeout(text)
+
+    def _holds_back_commands(self) -> bool:
+        """Whether `BatchBuilder` keeps commands unsent because earlier commands are throttled or slow."""
+        # `next_wake` is finite while commands are being collected, but nothing resets it during an outage. A call that
+        # times out then has to report the outage, because a caller that handles `NoLeader` would miss an overload.
+        is_outage = self._inflight.endpoints.current is None or self.last_refusal is not None
+        is_collecting = self._batches.next_wake < math.inf and not is_outage
+        return self._batches.would_overtake or is_collecting
 
 
 def _still_waiting(batches: list[PendingBatch]) -> list[PendingBatch]:
