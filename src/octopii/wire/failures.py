@@ -102,24 +102,24 @@ def failure_from_error(error: OctopiiError, request_id: int, *, leader: int = 0,
 
 
 def error_from_failure(failure: Failure) -> OctopiiError:
-    """Convert a `Failure` to its exception."""
-    kind, text = failure.kind, failure.text
+    """Convert a `Failure` to its exception.
+
+    The cases below are the exceptions that have attributes, and those that share a kind. A newer exception, such as
+    `ClusterHalted`, travels as the kind of its base class so that older clients understand it; `detail` tells it apart.
+    """
+    kind = failure.kind
+    text = failure.text
     if kind is FailureKind.NO_LEADER:
         return NoLeader(text or "the cluster has no leader at the moment", leader=failure.leader or None)
     if kind is FailureKind.DISK_FULL:
         return DiskFull(text, has_cleanup=failure.size > 0)
-    if kind is FailureKind.OVERLOADED and failure.detail == MEMORY_FULL:
-        return MemoryFull(text, has_cleanup=failure.size > 0)
-    if kind is FailureKind.OVERLOADED and failure.detail == PAUSED:
-        return ClusterPaused(text)
-    if kind is FailureKind.OVERLOADED and failure.detail == TIMEOUT:
-        return OverloadTimeout(text)
+    if kind is FailureKind.OVERLOADED:
+        return _overload_from_failure(failure)
     if kind is FailureKind.SHUTTING_DOWN:
+        # A plain `ShuttingDown` would make workers, elections and registrations think that their own client is closed.
         return NodeHalted(text) if failure.detail == HALTED else NodeUnavailable(text)
     if kind is FailureKind.NOT_APPLIED and failure.detail == HALTED:
         return ClusterHalted(text)
-    if kind is FailureKind.OVERLOADED:
-        return Overloaded(text, limit=failure.detail)
     if kind is FailureKind.TOO_LARGE:
         return TooLarge(text, size=failure.size, limit=failure.limit)
     if kind is FailureKind.VERSION_NOT_ACTIVE:
@@ -131,3 +131,14 @@ def error_from_failure(failure: Failure) -> OctopiiError:
     if kind is FailureKind.PERMISSION_DENIED:
         return PermissionDenied(text, needed=failure.detail)
     return _ERROR_BY_KIND.get(kind, OctopiiError)(text)
+
+
+def _overload_from_failure(failure: Failure) -> Overloaded:
+    """Convert a failure of the kind OVERLOADED, whose `detail` names the limit. Some limits have their own class."""
+    if failure.detail == MEMORY_FULL:
+        return MemoryFull(failure.text, has_cleanup=failure.size > 0)
+    if failure.detail == PAUSED:
+        return ClusterPaused(failure.text)
+    if failure.detail == TIMEOUT:
+        return OverloadTimeout(failure.text)
+    return Overloaded(failure.text, limit=failure.detail)
