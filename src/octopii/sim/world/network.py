@@ -19,7 +19,7 @@ Links have no bandwidth limit unless `NetworkConditions.link` is set. Then all m
 """
 
 from collections.abc import Callable, Mapping
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from octopii.errors import RemovedNode, WipedNode
 from octopii.raft import Message
@@ -75,6 +75,21 @@ class Endpoint(Protocol):
 
     def keep_connections(self) -> None:
         """Connect to the peers that the replica wants."""
+
+
+class _Dial(NamedTuple):
+    """A handshake in progress between two processes. The incarnations are those at its beginning."""
+
+    key: tuple[int, int, int]
+    """Its entry in `Network._dialling`."""
+    dialer: Endpoint
+    dialer_incarnation: int
+    hello: Hello
+    target: int
+    """The id that the dialer expects at `address`. The acceptor may have another id."""
+    address: str
+    acceptor: Endpoint
+    acceptor_incarnation: int
 
 
 class Network:
@@ -170,53 +185,82 @@ class Network:
                 self._dial(node, target, address)
 
     def _dial(self, node: Endpoint, target: int, address: str) -> None:
-        timeline = self._timeline
-        attempt = (node.id, node.incarnation, target)
-        if attempt in self._dialling:
+        """Begin a handshake with whichever node has the address. It goes on in `_on_hello` and `_on_hello_reply`.
+
+        A handshake that ends without a connection is not repeated here. The next `update_connections` dials again.
+        """
+        key = (node.id, node.incarnation, target)
+        if key in self._dialling:
             return
-        other = next((each for each in self._nodes.values() if each.address == address), None)
-        if other is None or not other.up or other is node:
+        acceptor = next((each for each in self._nodes.values() if each.address == address), None)
+        if acceptor is None or not acceptor.up or acceptor is node:
             return
-        self._dialling.add(attempt)
-        hello = node.replica.cluster.peers.hello(target=target)
-        incarnation = other.incarnation
+        self._dialling.add(key)
+        dial = _Dial(
+            key=key,
+            dialer=node,
+            dialer_incarnation=node.incarnation,
+            hello=node.replica.cluster.peers.hello(target=target),
+            target=target,
+            address=address,
+            acceptor=acceptor,
+            acceptor_incarnation=acceptor.incarnation,
+        )
+        self._timeline.at(self.delay(node.id, target), lambda: self._on_hello(dial))
 
-        def arrive() -> None:
-            if not other.up or other.incarnation != incarnation or other.paused or self._is_severed(node.id, other.id):
-                self._dialling.discard(attempt)
-                return
-            refusal = check_hello(hello, other.replica.cluster.peers.local_identity())
-            reply = other.replica.cluster.peers.hello()
-            if refusal is None:
-                other.enter(lambda: other.replica.on_inbound_connected(hello))
-                other.keep_connections()
-            timeline.at(self.delay(other.id, node.id), lambda: welcome(reply, refusal))
+    def _on_hello(self, dial: _Dial) -> None:
+        """The dialer's hello reaches the acceptor, which checks it and replies."""
+        dialer = dial.dialer
+        acceptor = dial.acceptor
+        has_acceptor_ended = not acceptor.up or acceptor.incarnation != dial.acceptor_incarnation
+        if has_acceptor_ended or acceptor.paused or self._is_severed(dialer.id, acceptor.id):
+            self._dialling.discard(dial.key)
+            return
+        refusal = check_hello(dial.hello, acceptor.replica.cluster.peers.local_identity())
+        reply = acceptor.replica.cluster.peers.hello()
+        if refusal is None:
+            acceptor.enter(lambda: acceptor.replica.on_inbound_connected(dial.hello))
+            acceptor.keep_connections()
+        self._timeline.at(self.delay(acceptor.id, dialer.id), lambda: self._on_hello_reply(dial, reply, refusal))
 
-        def welcome(reply: Hello, refusal: Refusal | None) -> None:
-            self._dialling.discard(attempt)
-            if not node.up or node.incarnation != attempt[1] or self._is_severed(node.id, other.id):
+    def _on_hello_reply(self, dial: _Dial, reply: Hello, acceptor_refusal: Refusal | None) -> None:
+        """The acceptor's reply reaches the dialer, which checks it. The connection opens if neither side refuses."""
+        dialer = dial.dialer
+        target = dial.target
+        self._dialling.discard(dial.key)
+        has_dialer_ended = not dialer.up or dialer.incarnation != dial.dialer_incarnation
+        if has_dialer_ended or self._is_severed(dialer.id, dial.acceptor.id):
+            return
+        if self.large_packets_lost:
+            # A real node also opens a connection for data, whose hello is padded to fill a packet. So no handshake
+            # succeeds on a path that drops full packets, and the nodes treat that path like a partition.
+            data_hello = dialer.replica.cluster.peers.hello(ConnectionKind.DATA, target=target)
+            if self.drop_if_large(dialer.id, target, Handshake(data_hello, lambda _: None, dialer=True).start()):
                 return
-            if self.large_packets_lost:
-                data_hello = node.replica.cluster.peers.hello(ConnectionKind.DATA, target=target)
-                if self.drop_if_large(node.id, target, Handshake(data_hello, lambda _: None, dialer=True).start()):
-                    return
-            was_refused = refusal is not None
-            local = node.replica.cluster.peers.local_identity()
-            refusal = refusal or check_hello(reply, local, expected=target, dialed=address)
-            if refusal is None:
-                connection = SimulatedConnection(timeline, self, node, other, incarnation, hello=hello, reply=reply)
-                self._connections[node.id, target] = connection
-                self._arriving.append(connection)
-                node.enter(lambda: node.replica.on_outbound_connected(reply))
-                connection.send(self._queued.pop((node.id, target), []))
-                return
-            error = error_from_refusal(refusal)
-            if isinstance(error, OtherProcessConnected):
-                return  # temporary; the next attempt may succeed
-            if was_refused or not isinstance(error, WipedNode | RemovedNode):
-                node.enter(lambda: node.replica.on_outbound_refused(target, error, address))
 
-        timeline.at(self.delay(node.id, target), arrive)
+        local = dialer.replica.cluster.peers.local_identity()
+        refusal = acceptor_refusal or check_hello(reply, local, expected=target, dialed=dial.address)
+        if refusal is None:
+            self._open_connection(dial, reply)
+            return
+        error = error_from_refusal(refusal)
+        if isinstance(error, OtherProcessConnected):
+            return  # temporary; the next attempt may succeed
+        # A replica that is told of `WipedNode` or `RemovedNode` takes itself for the wiped or removed node. So, as in
+        # `node/peers.py`, the dialer's replica is not told if the dialer has found that fault in the acceptor.
+        if acceptor_refusal is not None or not isinstance(error, WipedNode | RemovedNode):
+            dialer.enter(lambda: dialer.replica.on_outbound_refused(target, error, dial.address))
+
+    def _open_connection(self, dial: _Dial, reply: Hello) -> None:
+        """Finish a handshake, and send the snapshot chunks that have waited for the connection."""
+        dialer = dial.dialer
+        connection = SimulatedConnection(
+            self._timeline, self, dialer, dial.acceptor, dial.acceptor_incarnation, hello=dial.hello, reply=reply
+        )
+        self._connections[dialer.id, dial.target] = connection
+        self._arriving.append(connection)
+        dialer.enter(lambda: dialer.replica.on_outbound_connected(reply))
+        connection.send(self._queued.pop((dialer.id, dial.target), []))
 
     def ask(self, node: Endpoint, address: str) -> None:
         """Deliver the question of a node that is looking for its cluster, and bring back the answer."""
