@@ -2,12 +2,16 @@
 
 import socket
 from pathlib import Path
+from typing import TypeAlias
 
 from octopii.base.network import is_loopback, parse_address
 from octopii.config import Config
 from octopii.errors import ConfigError
 
 _ANY_HOST = ("0.0.0.0", "::", "*")
+
+_Address: TypeAlias = tuple[str, int]
+"""A host and a port."""
 
 
 def with_own_entry(config: Config, *, may_choose_bind: bool = False) -> Config:
@@ -19,7 +23,8 @@ def with_own_entry(config: Config, *, may_choose_bind: bool = False) -> Config:
     if not config.members:
         return config
     name = find_entry(config, socket.gethostname(), ignores_bind=may_choose_bind)
-    position, (host, port) = config.members.index(name) + 1, parse_address(name)
+    position = config.members.index(name) + 1
+    host, port = parse_address(name)
     bind = config.bind_addr
     if config.advertise_addr is None:
         anywhere = f"[::]:{port}" if ":" in host else f"0.0.0.0:{port}"
@@ -37,7 +42,8 @@ def with_own_entry(config: Config, *, may_choose_bind: bool = False) -> Config:
 def find_entry(config: Config, hostname: str, *, ignores_bind: bool = False) -> str:
     """Return the entry that is `advertise_addr`, or else `bind_addr`, or else has this host's name.
 
-    With `ignores_bind`, a list that is one loopback address can only mean this node.
+    `ignores_bind` says that the user has not set `bind_addr`. The host's name then comes first.
+    Raises `ConfigError` unless exactly one entry fits.
     """
     listed = ", ".join(config.members)
     if config.advertise_addr is not None:
@@ -45,18 +51,11 @@ def find_entry(config: Config, hostname: str, *, ignores_bind: bool = False) -> 
             text = f"advertise_addr (--advertise) {config.advertise_addr} is none of the members: {listed}"
             raise ConfigError(text, field="advertise_addr")
         return config.advertise_addr
+
     entries = {name: parse_address(name) for name in config.members}
-    bind_host, bind_port = parse_address(config.bind_addr)
-    bound = [name for name, at in entries.items() if at == (bind_host, bind_port)]
-    named = [name for name, (host, _) in entries.items() if _is_same_host(host.lower(), hostname.lower())]
-    local = [name for name, (host, port) in entries.items() if is_loopback(host) and port == bind_port]
-    if ignores_bind:
-        is_alone = len(entries) == 1 and is_loopback(entries[config.members[0]][0])
-        found = list(entries) if is_alone else named or bound
-    else:
-        found = bound or named or (local if is_loopback(bind_host) or bind_host in _ANY_HOST else [])
-        if len(found) > 1:
-            found = [name for name in found if entries[name][1] == bind_port] or found
+    bind = parse_address(config.bind_addr)
+    match = _match_with_default_bind if ignores_bind else _match_with_given_bind
+    found = match(entries, bind, hostname)
     if len(found) == 1:
         return found[0]
     problem = f"fits several members: {', '.join(found)}" if found else f"is none of the members: {listed}"
@@ -65,6 +64,36 @@ def find_entry(config: Config, hostname: str, *, ignores_bind: bool = False) -> 
         "--advertise or --bind (advertise_addr, bind_addr)",
         field="members",
     )
+
+
+def _match_with_default_bind(entries: dict[str, _Address], bind: _Address, hostname: str) -> list[str]:
+    """Return the entries that may mean a node which is going to listen wherever its entry says."""
+    # A list that is one loopback address can only mean this node. The only entry on another host is more likely a
+    # member that the node was meant to join.
+    if len(entries) == 1 and all(is_loopback(host) for host, _ in entries.values()):
+        return list(entries)
+    return _entries_on_host(entries, hostname) or _entries_at(entries, bind)
+
+
+def _match_with_given_bind(entries: dict[str, _Address], bind: _Address, hostname: str) -> list[str]:
+    """Return the entries that may mean a node which listens at `bind`."""
+    bind_host, bind_port = bind
+    found = _entries_at(entries, bind) or _entries_on_host(entries, hostname)
+    listens_on_loopback = is_loopback(bind_host) or bind_host in _ANY_HOST
+    if not found and listens_on_loopback:
+        # For example, "localhost:7002" reaches a node that listens at 127.0.0.1:7002 or at 0.0.0.0:7002.
+        return [name for name, (host, port) in entries.items() if is_loopback(host) and port == bind_port]
+    # If several members share this host, the port tells them apart.
+    on_bind_port = [name for name in found if entries[name][1] == bind_port]
+    return on_bind_port or found
+
+
+def _entries_at(entries: dict[str, _Address], address: _Address) -> list[str]:
+    return [name for name in entries if entries[name] == address]
+
+
+def _entries_on_host(entries: dict[str, _Address], hostname: str) -> list[str]:
+    return [name for name, (host, _) in entries.items() if _is_same_host(host.lower(), hostname.lower())]
 
 
 def _is_same_host(host: str, hostname: str) -> bool:
