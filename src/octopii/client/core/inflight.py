@@ -283,33 +283,50 @@ class InflightRequests:
 
     def receive(self, address: str, reply: Reply, now: float) -> PendingSend | None:
         """Handle a reply. Returns the request that it completes, or None if more parts follow or none matches."""
+        # Any reply ends the silence of its node. A node that serves subscriptions has to go on sending signs of life,
+        # so the next silence of that node begins at once.
         if self.subscriptions and address == self.endpoints.current:
-            self._silent_since[address] = now  # the node sends signs of life as long as it serves subscriptions
+            self._silent_since[address] = now
         else:
             self._silent_since.pop(address, None)
-        if not isinstance(reply, _Results) and isinstance(reply, _Pushed):  # the first test is the fast one
+        # Most replies are results. The test for `_Results` only spares them the slower test for `_Pushed`.
+        if not isinstance(reply, _Results) and isinstance(reply, _Pushed):
             return self._receive_pushed(address, reply, now)
+
         pending = self._outstanding.get(reply.request_id)
-        if type(reply) is QueryReply and reply.more:
+        if type(reply) is QueryReply and reply.more:  # the query still runs, or further results follow
             pending = self._on_query_running(address, reply.request_id, now)
         if pending is None or pending.address != address:
+            # Nobody waits for this reply, for example because its call has timed out. Unless the reply is a failure,
+            # it shows that the node was only slower than its caller, so `tick` need not try other nodes.
             if address == self.endpoints.current and not isinstance(reply, Failure):
-                self.endpoints.unanswered_since = math.inf  # the node was only slower than its caller
+                self.endpoints.unanswered_since = math.inf
             return None
+
+        # These are results of the oldest request. The later requests have waited behind it, so `tick` must not count
+        # them as lost yet.
         if isinstance(reply, _Results) and reply.results and next(iter(self._outstanding)) == reply.request_id:
-            self._progress_at[address] = now  # the later requests are not lost: they have waited behind this one
+            self._progress_at[address] = now
+
+        # If another part follows, that part gets the full timeout. The request is removed and added again, because
+        # `_outstanding` has to stay in the order of `sent_at`.
         del self._outstanding[reply.request_id]
         if isinstance(reply, _Results) and reply.more and pending.add_partial_results(reply.results):
-            pending.sent_at = now  # the next part gets the full timeout; adding it again keeps the dict in time order
+            pending.sent_at = now
             self._outstanding[reply.request_id] = pending
             return None
+
         pending.request_id = 0
-        if type(pending) is PinnedQuery and type(reply) is QueryReply:
-            pin, pending.pin = pending.pin, Pin()  # a finished request lives on until the garbage collector runs
-            pin.address = address
-            self._pins.add(pin)
-        elif type(pending) is PinnedQuery:
-            self._pins.discard(pending.pin)  # its node refuses it, so waiting for that node is in vain
+        if type(pending) is PinnedQuery:
+            pin = pending.pin
+            if type(reply) is QueryReply:
+                # The later queries with this pin go to this node, and its connection stays open while the pin exists.
+                # A finished request lives on until the garbage collector runs, so the request must let go of the pin.
+                pending.pin = Pin()
+                pin.address = address
+                self._pins.add(pin)
+            else:
+                self._pins.discard(pin)  # the node refuses the query, so waiting for that node is in vain
         return pending
 
     def _on_query_running(self, address: str, request_id: int, now: float) -> PendingSend | None:
