@@ -11,6 +11,7 @@ import pytest
 from octopii import Client, ClientLimits, ConnectionSettings
 from octopii.client.api.threads import new_event_loop
 from octopii.client.core import endpoints
+from octopii.errors import ConfigError
 from octopii.net.connection import dial
 from tests.node.certificates import Certificates
 from tests.node.cluster import TIMEOUT
@@ -113,3 +114,9 @@ def test_a_cancelled_dial_closes_its_socket_once(tmp_path, frozen_port, loop_fac
 
     with asyncio.Runner(loop_factory=loop_factory) as runner:
         runner.run(main())
+
+
+@pytest.mark.parametrize("settings", [{"tls_ca_file": "ca.pem"}, {"tls_node_names": "*.example.com"}])
+def test_a_client_with_incomplete_tls_settings_is_refused(settings) -> None:
+    with pytest.raises(ConfigError, match=r"TLS needs all three files: CA, certificate and key$"):
+        Client("127.0.0.1:1", **settings)
