@@ -131,36 +131,52 @@ def no_leader_text(replying: list[Node]) -> str:
 
 def quorum_warning(nodes: list[Node]) -> list[str]:
     """Return a warning if the loss of one more voter would stop the cluster, which has a leader."""
-    leader = next((node for node in nodes if node.get("id") == find_leader(nodes) and "error" not in node), None)
+    replying = [node for node in nodes if "error" not in node]
+    leader = next((node for node in replying if node.get("id") == find_leader(nodes)), None)
     if leader is None:
         return []
     voters = set(leader["conf_state"]["voters"])
-    working = {node["id"] for node in nodes if "error" not in node and _is_working(node)} & voters
-    if len(voters) < 3 or 2 * (len(working) - 1) > len(voters):
-        return []
-    missing = ", ".join(map(str, sorted(voters - working)))
-    halted = {node["id"] for node in nodes if node.get("failure") is not None} & voters
+    working = {node["id"] for node in replying if _is_working(node)} & voters
     needed = len(voters) // 2 + 1
+    if len(voters) < 3 or len(working) > needed:
+        return []
+
+    # A halted voter has stopped applying commands, but it still votes. So fewer working voters than a quorum can serve.
+    halted = {node["id"] for node in nodes if node.get("failure") is not None} & voters
     relies_on_halted = len(working) < needed <= len(working | halted)
     margin = "the halted voters only vote" if relies_on_halted else f"{needed} are needed"
-    start = "follow the warning and restart" if halted else "start"
-    text = f"{len(working)} of {len(voters)} voters are working, and {margin}"
-    vacant = {node.get("address") for node in nodes if node.get("id") in voters - working}
-    new = {node["address"] for node in nodes if "error" not in node and _role(node) in ("joining", "learner")}
-    if vacant and vacant <= new:
-        return [
-            f"{text}: stop no other node until the new node at {', '.join(sorted(new & vacant))} has become a voter"
-        ]
-    text += f": before another one fails, {start}"
-    if voters == working | halted:  # no disk is lost, and a halted node has to keep its data
-        return [f"{text} node {missing}"]
-    lost = voters - {node["id"] for node in nodes if "error" not in node}
-    removal = f". {removal_advice(min(lost)).capitalize()}" if lost else ""
-    disk = f"the disk of node {min(voters - working - halted)}" if halted else "its disk"
-    return [
-        f"{text} node {missing}; if it exits, its log says why. If {disk} is lost, replace it: octopii "
-        "member replace ID --with ID HOST:PORT; with --members, start it with an empty data directory instead" + removal
-    ]
+    advice = _advice_for_voters(nodes, missing=voters - working, halted=halted)
+    return [f"{len(working)} of {len(voters)} voters are working, and {margin}: {advice}"]
+
+
+def _advice_for_voters(nodes: list[Node], *, missing: set[int], halted: set[int]) -> str:
+    """Return what to do about the `missing` voters, which are not working. They include the `halted` voters."""
+    replying = [node for node in nodes if "error" not in node]
+
+    # If a new node is already joining at the address of each missing voter, the operator only has to wait. Emptying
+    # the next node meanwhile could cost the majority.
+    vacant_addresses = {node.get("address") for node in nodes if node.get("id") in missing}
+    joining_addresses = {node["address"] for node in replying if _role(node) in ("joining", "learner")}
+    if vacant_addresses and vacant_addresses <= joining_addresses:
+        addresses = ", ".join(sorted(joining_addresses & vacant_addresses))
+        return f"stop no other node until the new node at {addresses} has become a voter"
+
+    # A halted node is running already, and a plain restart would halt it again.
+    action = "follow the warning and restart" if halted else "start"
+    advice = f"before another one fails, {action} node {', '.join(map(str, sorted(missing)))}"
+
+    # A halted node has its disk, and has to keep its data. So the advice for a lost disk names only another voter.
+    may_have_lost_disk = missing - halted
+    if not may_have_lost_disk:
+        return advice
+    disk = f"the disk of node {min(may_have_lost_disk)}" if halted else "its disk"
+    advice += (
+        f"; if it exits, its log says why. If {disk} is lost, replace it: octopii member replace ID --with ID "
+        "HOST:PORT; with --members, start it with an empty data directory instead"
+    )
+    if silent := missing - {node["id"] for node in replying}:
+        advice += f". {removal_advice(min(silent)).capitalize()}"
+    return advice
 
 
 def archive_warning(nodes: list[Node]) -> list[str]:
