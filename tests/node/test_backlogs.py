@@ -13,8 +13,8 @@ from octopii.wire.requests import StatusRequest, encode_request
 FRAME = (FrameType.REQUEST.value, memoryview(encode_request(StatusRequest(1))))
 
 
-def test_clients_with_long_backlogs_take_turns(monkeypatch):
-    """Each pass of the event loop serves one, so heartbeats leave in between. Other clients do not wait."""
+def test_clients_with_long_backlogs_are_served_round_robin(monkeypatch):
+    """Each iteration of the event loop serves one, so heartbeats leave in between. Other clients do not wait."""
     monkeypatch.setattr(server, "MAX_CLIENT_REQUESTS", 4)
     handler, served = Mock(count_throttled=lambda _: 0), []
     handler.on_client_requests = lambda _connection, requests: served.append(len(requests))

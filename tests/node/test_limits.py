@@ -57,7 +57,7 @@ def test_a_member_gets_in_when_clients_have_all_connections(tmp_path: Path) -> N
     asyncio.run(play())
 
 
-def test_hosts_take_turns_at_tls_handshakes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hosts_are_served_round_robin_at_tls_handshakes(monkeypatch: pytest.MonkeyPatch) -> None:
     """A member does not wait behind all the clients of another host. No handshake is forgotten."""
     require_linux("further loopback addresses")
     crowd, member = "127.0.0.2", "127.0.0.1"
@@ -148,7 +148,7 @@ def test_the_principal_with_the_most_bytes_is_disconnected_and_throttled(monkeyp
     assert later[2].resume_reading.called
 
 
-def test_large_frames_that_take_turns_all_arrive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_frames_that_are_read_round_robin_all_arrive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """No connection is forgotten while the node does not read from it."""
     monkeypatch.setattr("octopii.node.memory.TAKE_TURNS_BYTES", 0)
 

@@ -38,7 +38,7 @@ def test_a_refused_call_is_repeated_although_its_timer_fires_early() -> None:
 
 
 def test_a_refused_subscription_waits_although_the_refusal_names_the_leader() -> None:
-    """The replica refuses within the same turn, which would otherwise never end."""
+    """The replica refuses within the same pass, which would otherwise never end."""
     sent: list[Request] = []
     client, observed = LocalClient(Config(), rng=random.Random(1), request=sent.append), PendingObservation(query=b"q")
     client.submit(SubmittedOperation(lambda protocol, _: protocol.next_result(observed, deadline=10.0), [].append))

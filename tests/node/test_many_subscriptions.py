@@ -16,19 +16,19 @@ LARGE = bytes(100_000)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_in_process", [False, True])
-def test_a_turn_of_a_node_delivers_a_limited_number_of_bytes(tmp_path, monkeypatch, is_in_process):
+def test_a_pass_of_a_node_delivers_a_limited_number_of_bytes(tmp_path, monkeypatch, is_in_process):
     """Every watch gets its change all the same."""
-    turns, turn, reply = [0], NodeDriver.run_pass, NodeDriver._reply
+    passes, run_pass, reply = [0], NodeDriver.run_pass, NodeDriver._reply
 
-    def count_turn(driver):
-        turns.append(0)
-        turn(driver)
+    def count_pass(driver):
+        passes.append(0)
+        run_pass(driver)
 
     def count_bytes(driver, replies):
-        turns[-1] += sum(len(each.result) for _, each in replies if isinstance(each, Event))
+        passes[-1] += sum(len(each.result) for _, each in replies if isinstance(each, Event))
         return reply(driver, replies)
 
-    monkeypatch.setattr(NodeDriver, "run_pass", count_turn)
+    monkeypatch.setattr(NodeDriver, "run_pass", count_pass)
     monkeypatch.setattr(NodeDriver, "_reply", count_bytes)
 
     async def first_value(client, after):
@@ -48,4 +48,4 @@ def test_a_turn_of_a_node_delivers_a_limited_number_of_bytes(tmp_path, monkeypat
         return values
 
     assert asyncio.run(play()) == [LARGE] * 50
-    assert len(LARGE) < max(turns) < events.MAX_TURN_BYTES + 2 * len(LARGE)
+    assert len(LARGE) < max(passes) < events.MAX_TURN_BYTES + 2 * len(LARGE)

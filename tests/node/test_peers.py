@@ -78,8 +78,8 @@ def test_a_former_leader_drops_the_appends_that_wait_for_a_slow_link() -> None:
     assert aborted == [3]
 
 
-@pytest.mark.parametrize("turns", range(4))
-def test_a_connection_accepted_during_the_shutdown_is_closed(turns: int) -> None:
+@pytest.mark.parametrize("iterations", range(4))
+def test_a_connection_accepted_during_the_shutdown_is_closed(iterations: int) -> None:
     """However far the event loop has come with a new connection, none stays open after the server was closed."""
 
     async def connect_late() -> None:
@@ -94,10 +94,10 @@ def test_a_connection_accepted_during_the_shutdown_is_closed(turns: int) -> None
         )
         host, _, port = (await server.listen()).rpartition(":")
         with socket.create_connection((host, int(port)), timeout=5.0) as late:
-            for _ in range(turns):
+            for _ in range(iterations):
                 await asyncio.sleep(0)
             await server.close()
-            await asyncio.sleep(0)  # transports close their socket in the next turn
+            await asyncio.sleep(0)  # transports close their socket in the next iteration
             with contextlib.suppress(ConnectionResetError):
                 while late.recv(100):
                     pass

@@ -115,7 +115,7 @@ def test_a_stop_waits_for_the_snapshot_of_a_large_state(tmp_path):
 
 
 def test_a_node_that_fails_during_its_stop_waits_no_longer(tmp_path, caplog):
-    """It takes no more turns, so its snapshot would never end."""
+    """It runs no more passes, so its snapshot would never end."""
 
     class Failing(KvStateMachine):
         def snapshot(self):

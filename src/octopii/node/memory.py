@@ -14,8 +14,8 @@ MAX_BUFFERED_BYTES = 96 << 20
 """Maximum bytes of incomplete frames, waiting requests and unread replies of all accepted connections."""
 
 TAKE_TURNS_BYTES = 8 << 20
-"""Buffered bytes from which large frames are read from one connection per pass of the event loop. Otherwise it would
-read megabytes from each, while heartbeats wait."""
+"""Buffered bytes from which large frames are read from one connection per iteration of the event loop. Otherwise it
+would read megabytes from each, while heartbeats wait."""
 
 THROTTLE_SECONDS = 60.0
 """Seconds for which the large frames of a principal are read slowly, after it has lost a connection to the limit.
@@ -74,7 +74,7 @@ class BufferLimit:
         self._throttled_until: dict[str, float] = {}  # by principal
         self.throttled: Final[dict[Connection, None]] = {}
         """Connections that wait for a tick to be read again."""
-        self._taking_turns: dict[Connection, None] = {}  # those that wait for a pass of the event loop
+        self._round_robin: dict[Connection, None] = {}  # those that wait for an iteration of the event loop
         self.freed: int = 0
         """Bytes of closed connections that the operating system has not got back."""
         self._freed_before = 0
@@ -93,16 +93,16 @@ class BufferLimit:
                 self.throttled[connection] = None
             elif self._total > TAKE_TURNS_BYTES:
                 connection.pause_reading()
-                if not self._taking_turns:
-                    asyncio.get_running_loop().call_soon(self._next_turn)
-                self._taking_turns[connection] = None
+                if not self._round_robin:
+                    asyncio.get_running_loop().call_soon(self._resume_next)
+                self._round_robin[connection] = None
         self.update(connection)
 
-    def _next_turn(self) -> None:
-        connection = next(iter(self._taking_turns))
-        del self._taking_turns[connection]
-        if self._taking_turns:
-            asyncio.get_running_loop().call_soon(self._next_turn)
+    def _resume_next(self) -> None:
+        connection = next(iter(self._round_robin))
+        del self._round_robin[connection]
+        if self._round_robin:
+            asyncio.get_running_loop().call_soon(self._resume_next)
         connection.resume_reading()
 
     def _is_throttled(self, connection: Connection) -> bool:

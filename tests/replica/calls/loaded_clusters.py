@@ -69,10 +69,10 @@ class LoadedCluster:
         return client.query(command=b"count %f" % cost, **options)
 
     def offer(self, call, clients, rate, duration, *, after=0.0):
-        """Let the clients take turns to begin `rate` calls a second. The returned list grows as they do."""
-        calls, turns = [], itertools.cycle(clients)
+        """Let the clients begin `rate` calls a second, round robin. The returned list grows as they do."""
+        calls, callers = [], itertools.cycle(clients)
         for number in range(int(rate * duration)):
-            self.world.at(after + number / rate, lambda: calls.append(call(next(turns))))
+            self.world.at(after + number / rate, lambda: calls.append(call(next(callers))))
         return calls
 
     def goodput(self, calls, duration):

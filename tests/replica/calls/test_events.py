@@ -20,9 +20,9 @@ from octopii.wire.requests import INTERRUPTED, result_size
 from octopii.wire.subscriptions import Event, Observe, SubscriptionsAlive, Watch
 from tests.replica.parts import Parts, applied
 
-TURN_BYTES = 10_000
+PASS_BYTES = 10_000
 LARGE = bytes(4000)
-ONE_TURN = TURN_BYTES + len(LARGE) + 100
+ONE_PASS = PASS_BYTES + len(LARGE) + 100
 """The limit, and the result that crosses it."""
 
 KINDS = {
@@ -33,9 +33,9 @@ KINDS = {
 
 
 @pytest.fixture(autouse=True)
-def small_turns(monkeypatch):
-    """Let a few small results fill a turn."""
-    monkeypatch.setattr(events, "MAX_TURN_BYTES", TURN_BYTES)
+def small_passes(monkeypatch):
+    """Let a few small results fill a pass."""
+    monkeypatch.setattr(events, "MAX_TURN_BYTES", PASS_BYTES)
 
 
 class Node:
@@ -51,7 +51,7 @@ class Node:
         self.part = Subscriptions(parts.node, parts.health, parts.pipeline, parts.query_time, iter(range(1000)))
         self.results = defaultdict(list)  # by client and request id
         self.signs = {}  # the newest of each client
-        self.turns = []  # the bytes of each
+        self.passes = []  # the bytes of each
 
     def subscribe(self, kind, clients):
         """Begin a subscription for each item. Its place is its request id."""
@@ -69,21 +69,21 @@ class Node:
         self.settle()
 
     def settle(self):
-        """Run turns for as long as the node asks for them."""
-        self.turn()
+        """Run passes for as long as the node asks for them."""
+        self.run_pass()
         while self.part.next_wake is not None:
             self.parts.clock.now = self.part.next_wake
-            self.turn()
+            self.run_pass()
 
-    def turn(self):
+    def run_pass(self):
         """Do everything that is possible at this time."""
-        self.turns.append(0)
+        self.passes.append(0)
         self.part.run_due()
         while actions := self.parts.outbox.take(None):
             for client, reply in actions.replies:
                 if isinstance(reply, Event):
                     self.results[client, reply.request_id].append(reply.result)
-                    self.turns[-1] += result_size(reply.result)
+                    self.passes[-1] += result_size(reply.result)
                 elif isinstance(reply, SubscriptionsAlive):
                     self.signs[client] = reply
             for result in map(self.applier.run, actions.work):
@@ -105,23 +105,23 @@ class Node:
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("clients", [["ann"] * 20, range(20)], ids=["one client", "many clients"])
-def test_a_turn_sends_a_limited_number_of_bytes(kind, clients):
+def test_a_pass_sends_a_limited_number_of_bytes(kind, clients):
     """This holds for first results and for changes, and every subscription gets both."""
     node = Node()
     node.put(LARGE)
     node.subscribe(kind, clients)
     node.put(LARGE + b"2")
-    assert max(node.turns) <= ONE_TURN
+    assert max(node.passes) <= ONE_PASS
     assert all(node.values(kind, client, number) == [LARGE, LARGE + b"2"] for number, client in enumerate(clients))
 
 
 def test_small_events_do_not_wait():
-    """They leave in the turn that has read them."""
+    """They leave in the pass that has read them."""
     node = Node()
     node.subscribe("key", range(20))
-    node.turns.clear()
+    node.passes.clear()
     node.put(b"small")
-    assert len(node.turns) == 1
+    assert len(node.passes) == 1
     assert node.values("key", 19, 19) == [b"small"]
 
 
@@ -140,7 +140,7 @@ def test_client_that_reads_has_room_beside_one_that_does_not(monkeypatch):
     assert node.values("query", "bob", 8)[-1] == LARGE + b"last"
 
 
-def test_clients_take_turns():
+def test_clients_are_served_round_robin():
     """A client with one watch does not wait for all events of a client with many."""
     node = Node()
     node.subscribe("key", ["ann"] * 20 + ["bob"])
@@ -169,7 +169,7 @@ def test_a_sign_of_life_does_not_claim_events_that_wait():
     node.full.add("ann")
     node.put(LARGE)
     node.part.tick()
-    node.turn()
+    node.run_pass()
     assert [(sign.revision, sign.behind) for sign in node.signs.values()] == [(0, [0]), (1, [])]
 
 
@@ -229,7 +229,7 @@ def test_the_events_of_a_client_that_has_left_are_dropped():
 
 def test_a_run_of_observed_queries_ends_when_its_results_are_large(monkeypatch):
     """Quick queries could otherwise bring gigabytes that the node's thread has to compare."""
-    monkeypatch.setattr(queries, "MAX_OBSERVED_BYTES", TURN_BYTES)
+    monkeypatch.setattr(queries, "MAX_OBSERVED_BYTES", PASS_BYTES)
     node = Node()
     node.put(LARGE)
     assert len(node.applier.run(ObserveWork([encode(GetKey("key"))] * 10, 1.0, True)).results) == 3
@@ -237,7 +237,7 @@ def test_a_run_of_observed_queries_ends_when_its_results_are_large(monkeypatch):
 
 def test_a_change_is_encoded_for_a_limited_number_of_prefixes_at_once(monkeypatch):
     """The other watches get it from the apply thread."""
-    monkeypatch.setattr(watches, "MAX_ENCODED_BYTES", TURN_BYTES)
+    monkeypatch.setattr(watches, "MAX_ENCODED_BYTES", PASS_BYTES)
     monkeypatch.setitem(KINDS, "nested", lambda n: Watch(request_id=n, key="k" * n, is_prefix=True, after=0))
     node, encoded = Node(), []
     node.subscribe("nested", range(10))

@@ -1,4 +1,4 @@
-"""Whatever its timeout and the cost of its calls, a client keeps its turns at the throttle."""
+"""Whatever its timeout and the cost of its calls, a client keeps its share at the throttle."""
 
 import math
 from functools import partial
@@ -93,7 +93,7 @@ def begin_import(loaded, work_seconds):
     return loaded.offer(write, [client], work_seconds / COST, 1)
 
 
-def test_patient_client_keeps_its_turns_beside_an_import():
+def test_patient_client_keeps_its_share_beside_an_import():
     """Its calls are neither the oldest nor the most urgent."""
     loaded = LoadedCluster()
     begin_import(loaded, 20)
@@ -161,7 +161,7 @@ def test_patient_client_keeps_its_share_beside_two_overloaded_timeouts():
 
 
 def test_short_timeout_keeps_its_share_beside_costly_patient_calls():
-    """Shedding keeps its waiting calls younger than the last turn of each patient client."""
+    """Shedding keeps its waiting calls younger than the last admission of each patient client."""
     loaded = LoadedCluster()
     short = loaded.offer(partial(loaded.write, cost=COST, timeout=2), [loaded.client()], 1.5 / COST, 20)
     loaded.offer(partial(loaded.write, cost=0.5, timeout=60), [loaded.client(), loaded.client()], 3, 20)
@@ -180,7 +180,7 @@ def test_patient_client_waits_no_longer_than_the_others_in_an_overload():
 
 
 def test_burst_keeps_its_place_beside_an_occasional_short_timeout():
-    """If that timeout gave the later burst its turns, the earlier one would fail."""
+    """If that timeout gave the later burst its share, the earlier one would fail."""
     loaded = LoadedCluster()
     first, second, poller = (loaded.client() for _ in range(3))
     loaded.offer(partial(loaded.read, cost=0.0001, timeout=1), [poller], 20, 10)
@@ -198,7 +198,7 @@ def overload_by_pollers(loaded, duration):
 
 
 def test_occasional_client_stays_quick_beside_a_refused_crowd():
-    """Clients that have had no turn for a while do not count as occasional ones."""
+    """Clients that have had no admission for a while do not count as occasional ones."""
     loaded = LoadedCluster()
     occasional = [loaded.client() for _ in range(12)]
     overload_by_pollers(loaded, 40)

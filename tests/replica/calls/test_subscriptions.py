@@ -60,7 +60,7 @@ class Served:
         for context in list(self.part.pending_reads):
             self.part.on_read_index(context, index)
 
-    def turn(self) -> None:
+    def run_pass(self) -> None:
         """Run the queries that are due, and collect what the node does."""
         if self.part.by_client:
             self.part.run_due()
@@ -71,13 +71,13 @@ class Served:
     def finish(self, *results: CommandResult, seconds: float = 0.0) -> None:
         """The run has ended with these results."""
         self.part.on_result(ObserveResult(list(results), seconds, False, None))
-        self.turn()
+        self.run_pass()
 
     def change(self, *results: CommandResult) -> None:
         """Commands were applied, after which the queries have these results."""
         self.parts.clock.now += 1 / observed_queries.MAX_RUNS_PER_SECOND
         self.part.on_applied(CHANGED)
-        self.turn()
+        self.run_pass()
         self.finish(*results)
 
     def events(self, client: str) -> list[CommandResult]:
@@ -93,13 +93,13 @@ def test_a_subscription_begins_with_a_state_that_is_new_enough() -> None:
     """The query runs when this node has applied the read index that was requested after the subscription arrived."""
     served = Served()
     served.subscribe("ann")
-    served.turn()
+    served.run_pass()
     served.confirm_reads(index=7)
-    served.turn()
+    served.run_pass()
     assert not served.submitted
     served.parts.pipeline.applied_index = 7
     served.part.on_applied(CHANGED)
-    served.turn()
+    served.run_pass()
     assert [work.queries for work in served.submitted] == [[b"q"]]
     served.finish(b"1")
     assert served.events("ann") == [b"1"]
@@ -110,13 +110,13 @@ def test_a_result_from_before_a_subscription_is_not_for_it() -> None:
     served = Served()
     served.subscribe("ann")
     served.confirm_reads()
-    served.turn()
+    served.run_pass()
     served.subscribe("bob")
     served.confirm_reads()
     served.finish(b"old")
     assert (served.events("ann"), served.events("bob")) == ([b"old"], [])
     served.parts.clock.now += 1.0
-    served.turn()
+    served.run_pass()
     served.finish(b"new")
     assert (served.events("ann"), served.events("bob")) == ([b"old", b"new"], [b"new"])
 
@@ -127,7 +127,7 @@ def test_equal_queries_run_once_and_only_changes_are_sent() -> None:
     for client in ("ann", "bob"):
         served.subscribe(client)
     served.confirm_reads()
-    served.turn()
+    served.run_pass()
     served.finish(b"1")
     for result in (b"1", b"2", CommandErrorResult("gone"), CommandErrorResult("gone"), b"2"):
         served.change(result)
@@ -141,7 +141,7 @@ def test_a_slow_client_gets_the_newest_result_when_it_has_caught_up() -> None:
     for client in ("slow", "ann"):
         served.subscribe(client)
     served.confirm_reads()
-    served.turn()
+    served.run_pass()
     served.finish(large)
     served.part.handle_request("ann", AcknowledgeEvents(1, len(large)))
     for result in (b"2", b"3"):
@@ -150,7 +150,7 @@ def test_a_slow_client_gets_the_newest_result_when_it_has_caught_up() -> None:
     assert served.events("slow") == [large]
     served.part.handle_request("slow", AcknowledgeEvents(1, len(large)))
     served.parts.clock.now += 1.0
-    served.turn()
+    served.run_pass()
     served.finish(b"3")
     assert served.events("slow") == [large, b"3"]
     assert served.events("ann") == [large, b"2", b"3"]
@@ -162,15 +162,15 @@ def test_observed_queries_get_a_tenth_of_the_time() -> None:
     for number in range(3):
         served.subscribe("ann", number, b"%d" % number)
     served.confirm_reads()
-    served.turn()
+    served.run_pass()
     served.finish(b"a", seconds=1.0)
     assert served.part.next_wake == pytest.approx(served.parts.clock.now + 9.0)
     served.parts.clock.now += 8.9
     served.part.on_applied(CHANGED)
-    served.turn()
+    served.run_pass()
     assert len(served.submitted) == 1
     served.parts.clock.now += 0.2
-    served.turn()
+    served.run_pass()
     assert served.submitted[1].queries == [b"1", b"2", b"0"]
 
 
@@ -179,14 +179,14 @@ def test_a_query_runs_at_most_twenty_times_a_second() -> None:
     served = Served()
     served.subscribe("ann")
     served.confirm_reads()
-    served.turn()
+    served.run_pass()
     served.finish(b"0")
     served.submitted.clear()
     for number in range(1, 201):
         served.parts.clock.now += 0.005
         served.part.on_applied(CHANGED)
         before = len(served.submitted)
-        served.turn()
+        served.run_pass()
         if len(served.submitted) > before:
             served.finish(b"%d" % number)
     assert 18 <= len(served.submitted) <= 20
@@ -205,16 +205,16 @@ def test_a_node_without_a_leader_ends_its_subscriptions() -> None:
         clock.now += 0.5
         served.part.tick()
         served.confirm_reads()
-        served.turn()
+        served.run_pass()
     assert not served.ends()
     for _ in range(4):
         clock.now += 0.5
         served.part.tick()
-        served.turn()
+        served.run_pass()
     assert not served.ends()
     clock.now += 0.1
     served.part.tick()
-    served.turn()
+    served.run_pass()
     assert served.ends() == [("ann", FailureKind.CONNECTION_LOST), ("bob", FailureKind.CONNECTION_LOST)]
     assert not served.part.by_client
 
@@ -227,13 +227,13 @@ def test_a_slow_state_machine_ends_no_subscription() -> None:
         served.parts.clock.now += 0.5
         served.confirm_reads(index=7)
         served.part.tick()
-        served.turn()
+        served.run_pass()
     assert served.part.by_client
     assert not served.ends()
     assert not served.submitted
     served.parts.pipeline.applied_index = 7
     served.part.on_applied(CHANGED)
-    served.turn()
+    served.run_pass()
     served.finish(b"1")
     assert served.events("ann") == [b"1"]
 
@@ -244,7 +244,7 @@ def test_a_slow_state_machine_ends_no_subscription() -> None:
             served.parts.clock.now += 0.5
             served.part.tick()
             served.confirm_reads(index=9)
-        served.turn()
+        served.run_pass()
         assert served.ends() == ([] if applied_index == 8 else [("ann", FailureKind.CONNECTION_LOST)])
 
 
@@ -255,7 +255,7 @@ def test_a_node_that_refuses_calls_ends_its_subscriptions() -> None:
     served.parts.availability.shut_down(ShuttingDown("bye"))
     served.part.tick()
     served.subscribe("bob")
-    served.turn()
+    served.run_pass()
     assert served.ends() == [("ann", FailureKind.SHUTTING_DOWN), ("bob", FailureKind.SHUTTING_DOWN)]
 
 
@@ -271,7 +271,7 @@ def test_clients_hear_from_a_quiet_node_and_learn_the_addresses() -> None:
             members.by_id[3] = Member(address)
         served.part.tick()
         served.confirm_reads()
-    served.turn()
+    served.run_pass()
     sent = [reply for _, reply in served.replies]
     before, after = MemberAddresses(["a:1", "b:1"]), MemberAddresses(["a:1", "b:1", "c:1"])
     alive = SubscriptionsAlive(age=0.5)
@@ -288,7 +288,7 @@ def test_nothing_is_left_of_a_client_that_has_gone() -> None:
     served.part.handle_request("ann", Unsubscribe(1))
     served.part.on_client_disconnected("ann")
     served.part.on_client_disconnected("eve")
-    served.turn()
+    served.run_pass()
     served.finish(b"1")
     assert [origin for origin, reply in served.replies if isinstance(reply, Event)] == ["bob"]
     served.part.handle_request("bob", Unsubscribe(1))
@@ -302,7 +302,7 @@ def test_the_number_of_subscriptions_is_limited(monkeypatch: pytest.MonkeyPatch)
     served = Served()
     for client in ("ann", "ann", "ann", "bob", "bob"):
         served.subscribe(client, request_id=len(served.part.by_client.get(client, {})) + 1)
-    served.turn()
+    served.run_pass()
     assert served.ends() == [("ann", FailureKind.OVERLOADED), ("bob", FailureKind.OVERLOADED)]
 
 
@@ -311,14 +311,14 @@ def test_a_command_that_raised_may_have_changed_the_state() -> None:
     served = Served()
     served.subscribe("ann")
     served.confirm_reads()
-    served.turn()
+    served.run_pass()
     served.finish(b"1")
     served.parts.clock.now += 1.0
     served.part.on_applied(applied(2))
-    served.turn()
+    served.run_pass()
     assert len(served.submitted) == 1
     served.part.on_applied(applied(3, results=[BatchResult(1, 0, [ApplyFailedResult("KeyError")])]))
-    served.turn()
+    served.run_pass()
     served.finish(b"2")
     assert served.events("ann") == [b"1", b"2"]
 
@@ -328,7 +328,7 @@ def test_a_node_that_has_stopped_applying_sends_nothing_and_can_recover() -> Non
     served = Served()
     served.subscribe("ann")
     served.confirm_reads()
-    served.turn()
+    served.run_pass()
     served.parts.availability.halt(LocalFailure(1, "its state has diverged"))
     served.finish(b"wrong")
     assert served.events("ann") == []
@@ -337,7 +337,7 @@ def test_a_node_that_has_stopped_applying_sends_nothing_and_can_recover() -> Non
     served.parts.clock.now += 1.0
     served.subscribe("ann")
     served.confirm_reads()
-    served.turn()
+    served.run_pass()
     served.finish(b"right")
     assert served.events("ann") == [b"right"]
 
@@ -348,7 +348,7 @@ def test_a_query_about_a_lock_runs_only_when_its_subject_has_changed() -> None:
 
     def run() -> set[bytes]:
         served.parts.clock.now += 1.0
-        served.turn()
+        served.run_pass()
         work = served.submitted.pop()
         served.part.on_result(ObserveResult([b""] * len(work.queries), 0.0, True, None))
         return set(work.queries)
@@ -373,7 +373,7 @@ def test_only_the_share_of_time_delays_the_next_holder_of_a_lock() -> None:
     def is_run_after(seconds: float, subjects: list[str]) -> bool:
         served.parts.clock.now += seconds
         served.part.on_applied(applied(revision := next(revisions), store_revision=revision, store_subjects=subjects))
-        served.turn()
+        served.run_pass()
         if not served.submitted:
             return False
         served.part.on_result(ObserveResult([b""] * len(served.submitted.pop().queries), 1e-5, True, None))
@@ -400,7 +400,7 @@ def test_waiters_for_locks_have_limits_of_their_own(monkeypatch: pytest.MonkeyPa
             served.subscribe("ann")
     served.part.handle_request("bob", Unsubscribe(5))
     served.subscribe("eve", 1, encode(GetTurn("eve", 1)), for_store=True)
-    served.turn()
+    served.run_pass()
     assert served.ends() == [("ann", FailureKind.OVERLOADED), ("bob", FailureKind.OVERLOADED)]
 
 
@@ -412,7 +412,7 @@ def test_a_node_says_how_current_its_watches_are() -> None:
         served.parts.clock.now += 0.5
         served.part.tick()
         served.confirm_reads()
-        served.turn()
+        served.run_pass()
         return served.replies[-1][1]
 
     served.part.handle_request("ann", Watch(request_id=7, key="a", is_prefix=False, after=0))

@@ -160,7 +160,7 @@ def test_import_with_a_long_timeout_holds_nobody_up_and_loses_nothing():
     assert is_in_order(rows)
 
 
-def test_import_gets_turns_in_a_lasting_overload():
+def test_import_gets_a_share_in_a_lasting_overload():
     """All other calls have earlier deadlines."""
     loaded = LoadedCluster()
     importer = loaded.client()

@@ -101,7 +101,7 @@ def test_one_entry_adds_a_job_and_starts_it(at_leader):
     }
 
 
-def test_workers_with_the_task_take_turns():
+def test_workers_with_the_task_are_served_round_robin():
     """An entry has only the claims that its jobs need, and a renewal keeps its place."""
     cluster = Jobs()
     other, first, second, third = cluster.join("resize"), cluster.join(), cluster.join(), cluster.join()

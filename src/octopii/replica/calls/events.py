@@ -1,4 +1,4 @@
-"""Sends the results of subscriptions, a limited number of bytes in each turn.
+"""Sends the results of subscriptions, a limited number of bytes in each pass of the driver.
 
 Thousands of subscriptions may share one large result, and each gets a copy of its own when its event is encoded. Making
 all copies at once would delay the heartbeats, and exceed the memory of the connections even if their clients read.
@@ -23,7 +23,7 @@ MAX_TURN_BYTES = 1 << 20
 """Bytes of results after which events pause. Encoding and writing them takes a few milliseconds."""
 
 PAUSE_SECONDS = 0.001
-"""Length of that pause. It counts from the beginning of the turn, so it is usually over when the turn ends."""
+"""Length of that pause. It counts from the beginning of the pass, so it is usually over when the pass ends."""
 
 SMALL_RESULT_BYTES = 1024
 """Bytes of a result that is sent without a look at the connection, unless other events of its client wait."""
@@ -75,7 +75,7 @@ class EventQueue:
         return True
 
     def release(self, on_room: Callable[[Subscription], None]) -> None:
-        """Send waiting events until the next pause. The clients take turns, except those that have to read first."""
+        """Send waiting events until the next pause. Clients are served round robin, unless they have to read first."""
         for origin in list(self.waiting):
             if self._clock.now < self.paused_until:
                 return

@@ -307,7 +307,7 @@ class Subscriptions:
         self._store_queries.maybe_run(now)
         self._watches.maybe_read()
         wakes = [wake for wake in (self._queries.next_run, self._store_queries.next_run) if wake is not None]
-        if self._events.waiting and now < self._events.paused_until:  # a full connection brings a turn by itself
+        if self._events.waiting and now < self._events.paused_until:  # a full connection brings a pass by itself
             wakes.append(self._events.paused_until)
         self.next_wake = min(wakes, default=None)
 

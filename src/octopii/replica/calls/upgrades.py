@@ -199,7 +199,7 @@ class ClusterUpgrades(UpgradeCoordinator):
     After that time, only a new cluster activates without them: it has no earlier program to go back to.
     Until its first activation, each member of a new cluster also holds the queries of the user's state machine.
 
-    The refusals of `Replicated` begin and end in the same way, as further names among these classes.
+    The strict checks of `Replicated` begin and end in the same way, as further names among these classes.
     """
 
     _subject = "Octopii's formats"
