@@ -1,9 +1,16 @@
 """Which commands run, and which state crosses a switch."""
 
+import time
+
 import pytest
 
+from octopii.machines import KvStateMachine
+from octopii.raft import Entry, EntryKind
+from octopii.replica.apply.applier import Applier
 from octopii.replica.apply.gate import ActiveProgram, LocalProgram, ProgramGate
-from octopii.wire.entries import SetHold, SwitchProgram
+from octopii.replica.apply.work import ApplyWork
+from octopii.version import RECEIPTS_VERSION
+from octopii.wire.entries import EntryPayload, NameProgram, ReplicatedTime, SetHold, SwitchProgram, encode_entry
 
 HELD = ActiveProgram("a", 5, 30, "b")
 HASHES = {"orders": 1}
@@ -41,6 +48,22 @@ def test_an_item_from_another_situation_has_no_effect(item):
     gate = restored("a", HELD)
     gate.apply(item, 40, 7)
     assert (gate.standing.active, gate.standing.has_state) == (HELD, True)
+
+
+@pytest.mark.parametrize(
+    ("version", "term", "baselines"),
+    [(RECEIPTS_VERSION, 7, [2]), (RECEIPTS_VERSION, 6, []), (RECEIPTS_VERSION - 1, 7, [])],
+)
+def test_a_switch_begins_a_baseline_only_if_it_takes_effect_in_a_cluster_with_receipts(version, term, baselines):
+    """The entries are of term 7, so a switch that was decided in term 6 has no effect."""
+    applier = Applier(KvStateMachine(), timer=time.monotonic)
+    applier.state.built_in.version = version
+    begun = []
+    applier.state.writes.on_switched = begun.append
+    for index, item in enumerate([NameProgram("a"), SwitchProgram(1, 0, term, "b", 1)], start=1):
+        data = encode_entry(EntryPayload(ReplicatedTime(), [item]))
+        applier.run(ApplyWork([Entry(7, index, EntryKind.NORMAL, data)], {}))
+    assert begun == baselines
 
 
 @pytest.mark.parametrize(
