@@ -10,6 +10,7 @@ from sqlalchemy import create_engine, text
 from octopii import ApplyFailed, BlockingNode, Config, sql
 from octopii.cli.sql.backup import save_database
 from octopii.machines import CompositeStateMachine, IncrementalStateMachine, InstrumentedStateMachine, KvStateMachine
+from tests.cli.processes import invoke
 from tests.node.cluster import free_addresses
 from tests.sampling import sample
 from tests.sql.tables.ledger import Ledger
@@ -45,6 +46,21 @@ def test_class_and_client_share_rows_that_outlast_a_restart(octopii_cluster, tmp
     assert cluster.client.call(Ledger.keys) == [1, 2]
     with contextlib.closing(sqlite3.connect(tmp_path / "copy.db")) as file:
         assert file.execute("SELECT id FROM entry").fetchall() == [(1,), (2,)]
+
+
+@pytest.mark.slow
+def test_dump_is_refused_with_a_remedy_that_brings_its_rows_back(cluster):
+    """The test follows docs/tables.md: the dump goes into an SQLite file, and its rows from there to the cluster."""
+    dump = invoke("sql", "--cluster", cluster.addresses[1], ".dump").stdout
+    with contextlib.closing(sql.connect(cluster.client, autocommit=True)) as db:
+        db.execute("DELETE FROM entry")
+        refused = invoke("sql", "--cluster", cluster.addresses[1], data=dump)
+        assert b"to load a dump or a file, copy only its rows; see docs/tables.md" in refused.stderr
+
+        with contextlib.closing(sqlite3.connect(":memory:")) as file:
+            file.executescript(dump.decode())
+            db.executemany("INSERT INTO entry VALUES (?, ?)", file.execute("SELECT * FROM entry").fetchall())
+    assert cluster.client.call(Ledger.keys) == [1]
 
 
 @pytest.mark.slow

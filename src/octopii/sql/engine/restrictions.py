@@ -193,7 +193,10 @@ class Restrictions:
     def _check_fixed_schema(self, action: int, name: str) -> str:
         is_for_analyze = action == apsw.SQLITE_CREATE_TABLE and name.startswith("sqlite_stat")
         if action in _SCHEMA_CHANGES and not is_for_analyze:
-            return f"CREATE, ALTER and DROP are refused: append a script to {self.schema_owner}.schema, and deploy it"
+            return (
+                f"CREATE, ALTER and DROP are refused: append a script to {self.schema_owner}.schema, and deploy it; "
+                "to load a dump or a file, copy only its rows; see docs/tables.md"
+            )
         if action in _WRITES and name == "octopii_schema":
             return f"{name} is changed only by a deploy of {self.schema_owner}"
         return ""
