@@ -1,6 +1,7 @@
 """A store that is full gets space from pruning, even after a gap, and loses no state of the retention."""
 
 import random
+import re
 
 import msgspec
 import pytest
@@ -112,6 +113,46 @@ def test_a_history_from_before_a_rollback_is_not_pruned_for_space(is_trimmed):
         archived.put_back(volumes)
     outlast_retention(archived)
     assert files.items() <= archived.store.files.items()
+
+
+def roll_back_and_miss_entries(archived):
+    """Leave two histories that are both too old to compare with the log. Return the files of the first one."""
+    archived.write()
+    volumes = archived.save_volumes()
+    add_generations(archived, 3)
+    files = dict(archived.store.files)
+    archived.put_back(volumes)
+    archived.cluster.wait_for_leader()
+    catch_up(archived.cluster)
+    outgrow(archived, 0)
+    archived.write(40, waits=False)
+    restart(archived)
+    archived.store.quota = 1 << 30
+    return files
+
+
+@pytest.mark.slow
+def test_a_history_from_before_a_rollback_is_not_continued_after_a_gap():
+    """The leader would prune it as its own, although it has the only copy of the writes that were rolled back."""
+    archived = Archived(members=1, **SETTINGS)
+    files = roll_back_and_miss_entries(archived)
+    (first,) = {path.partition("/")[0] for path in files}
+    add_generations(archived, 2)
+    outlast_retention(archived)
+    add_generations(archived, 2)
+    assert {path: data for path, data in archived.store.files.items() if path.startswith(f"{first}/")} == files
+
+
+@pytest.mark.slow
+def test_the_warning_about_histories_too_old_to_compare_names_the_one_to_restore():
+    archived = Archived(members=1, **SETTINGS)
+    roll_back_and_miss_entries(archived)
+    archived.write()
+    pattern = r"has several histories .* continues with the history (\S+);"
+    history = re.search(pattern, archived.warnings["archive-gap"])[1]
+    store = MemoryStore()
+    store.files = {path: data for path, data in archived.store.files.items() if path.startswith(f"{history}/")}
+    assert archived.restored(store=store) == archived.names
 
 
 class CheckedStore(MemoryStore):
