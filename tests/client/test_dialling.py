@@ -72,7 +72,7 @@ def test_a_reached_host_is_reported_before_any_handshake(tmp_path, monkeypatch, 
 
 
 def test_a_dial_that_has_lost_is_dropped_at_once(frozen_port, silent_host) -> None:
-    """If its handshake still counted in this turn of the loop, it could pass for a new dial that follows a hint."""
+    """If its handshake still counted in this loop iteration, it could pass for a new dial that follows a hint."""
 
     async def main() -> None:
         async with Client([silent_host, f"127.0.0.1:{frozen_port}"], limits=limits) as client:

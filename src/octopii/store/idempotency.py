@@ -21,7 +21,7 @@ MAX_REJECTION_BYTES = 32 << 20
 """The same for rejections."""
 
 MAX_EXPIRED_AT_ONCE = 256
-"""Maximum keys that one step deletes, in a few milliseconds. The others count as absent until their turn."""
+"""Maximum keys that one step deletes, in a few milliseconds. The others count as absent until a later step."""
 
 
 class KeyRecord(msgspec.Struct, array_like=True, frozen=True, order=True, gc=False):

@@ -252,12 +252,12 @@ class Drafts:
     def _refuse(self, cause: BaseException) -> OctopiiError:
         """Return an error that no retry loop catches. A loop for `Conflict` or `OutcomeUnknown` would never end."""
         self._note_error()
-        refusal = OctopiiError(
+        error = OctopiiError(
             f"the transaction cannot be committed after {cause!r:.300}; repeat the whole transaction, unless its "
             "changes may have been applied, and give each task or thread a transaction of its own"
         )
-        refusal.__cause__ = cause
-        return refusal
+        error.__cause__ = cause
+        return error
 
 
 def _is_repeatable(draft: Draft, error: BaseException) -> bool:

@@ -47,9 +47,9 @@ def unwrap_result(result: CommandResult) -> bytes | CommandError | ApplyFailed |
     if isinstance(result, CommandErrorResult):
         return QueueEmpty(result.text) if result.text == QueueEmpty.TEXT else CommandError(result.text)
     if isinstance(result, DeclaredErrorResult):
-        refusal = CommandError(result.text)
-        refusal.encoded_error = (result.name, result.arguments)
-        return refusal
+        rejection = CommandError(result.text)
+        rejection.encoded_error = (result.name, result.arguments)
+        return rejection
     assert isinstance(result, ApplyFailedResult)
     if result.exception == QueryNotSupported.__name__:
         return QueryNotSupported(result.text)
