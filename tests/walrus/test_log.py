@@ -252,6 +252,17 @@ def test_replace_is_truncate_and_append(system: MemoryFileSystem, sizes: tuple[i
     assert log.verify() == []
 
 
+@pytest.mark.parametrize("blocks", [1.5, 5])
+def test_a_replacement_that_spans_blocks_is_not_read_as_corrupt(system, monkeypatch, blocks):
+    """The search for intact entries would give the same result, but it reads and decodes the whole block again."""
+    monkeypatch.setattr("octopii.walrus.reader.find_intact_entries", None)
+    log = _open(system, segment_blocks=32)
+    log.batch_append_for_topic("t", [bytes(100)] * 30)
+    replacement = [b"x" * int(blocks * BLOCK_BYTES), b"after"]
+    log.replace_from("t", 2, replacement)
+    assert _all(log) == [bytes(100), bytes(100), *replacement]
+
+
 @reopenings
 @pytest.mark.parametrize("offset", [0, 3, 5, 1000])
 def test_reset_begins_anew(system: MemoryFileSystem, offset: int, closed: bool) -> None:

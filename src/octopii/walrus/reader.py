@@ -115,9 +115,11 @@ def decode_block(
             break
 
         kind_and_flags = kind_and_length >> 24
-        if kind_and_flags & REPLACE:
+        kind = kind_and_flags & KIND_MASK
+        if kind_and_flags & REPLACE and kind not in (MIDDLE, LAST):
             # A truncation drops the entries from `offset` on, also one that has only begun. A truncation that reaches
-            # into an earlier block is written to a new block, which starts at `offset`.
+            # into an earlier block is written to a new block, which starts at `offset`. If its first entry spans
+            # blocks, the second piece repeats the flag, although its own block has nothing to drop.
             if offset < block.first:
                 break
             del items[offset - block.first :]
@@ -125,7 +127,6 @@ def decode_block(
             if block.later_times:
                 block.later_times = _truncate_times(block.later_times, offset)
 
-        kind = kind_and_flags & KIND_MASK
         if kind in (MIDDLE, LAST):
             # This piece continues an entry of an earlier block. So it has to be the first fragment of the block, and
             # to belong to the entry just before the block's first one.
