@@ -19,7 +19,7 @@ CASES = {
     "the log names this program": (DirectoryFacts(5, {OWN_NAME}, OTHER), CONSENT),
     "the log names other code": (
         DirectoryFacts(5, {OWN_NAME, OTHER_NAME}, CODE),
-        Decision(refusal=f"commands of program {OTHER_NAME} after entry 5, but this is code {CODE}"),
+        Decision(error=f"commands of program {OTHER_NAME} after entry 5, but this is code {CODE}"),
     ),
     "the log names another Python": (
         DirectoryFacts(5, {OWN_NAME, OTHER_PYTHON}, CODE),
@@ -27,11 +27,11 @@ CASES = {
     ),
     "a trial contradicts the name": (
         DirectoryFacts(5, {OWN_NAME}, CODE, next_snapshot=9, differs=True),
-        Decision(refusal="does not lead to the state and results that the node had at entry 9"),
+        Decision(error="does not lead to the state and results that the node had at entry 9"),
     ),
     "the node has run this code": (DirectoryFacts(5, {UNNAMED}, CODE), CONSENT),
     "the node has run unknown code": (DirectoryFacts(5, {UNNAMED}), Decision(warning="it is not known")),
-    "the node has run other code": (DirectoryFacts(5, {UNNAMED}, OTHER), Decision(refusal=f"code {OTHER} has applied")),
+    "the node has run other code": (DirectoryFacts(5, {UNNAMED}, OTHER), Decision(error=f"code {OTHER} has applied")),
     "a trial speaks for other code": (
         DirectoryFacts(5, {UNNAMED}, OTHER, next_snapshot=9),
         Decision(warning="both lead to the same state at entry 9"),
@@ -39,7 +39,7 @@ CASES = {
     "the user has named this program": (DirectoryFacts(5, {V2}, CODE, V2), CONSENT),
     "this code belongs to another name": (
         DirectoryFacts(5, {V1, V2}, CODE, V2),
-        Decision(refusal="commands of program v1, but this is the code of v2"),
+        Decision(error="commands of program v1, but this is the code of v2"),
     ),
     "the node's code belongs to another name": (
         DirectoryFacts(5, {V1}, OTHER, V2),
@@ -52,7 +52,7 @@ CASES = {
     ),
     "a trial with other packages differs": (
         DirectoryFacts(5, {WITH_RULES}, CODE, next_snapshot=9, differs=True, package_lists=[RULES]),
-        Decision(refusal="needs rules==1.0"),
+        Decision(error="needs rules==1.0"),
     ),
     "an archive with a wrong list of packages": (
         ArchiveFacts(5, {WITH_RULES: {CODE}}, package_lists=[{"rules": "0.9"}]),
@@ -67,15 +67,15 @@ CASES = {
     "an archive of unknown code": (ArchiveFacts(5, {UNNAMED: {"", CODE}}), Decision(warning="it is not known")),
     "an archive of other code": (
         ArchiveFacts(5, {UNNAMED: {CODE, OTHER}}),
-        Decision(refusal=f"need code {OTHER}, but"),
+        Decision(error=f"need code {OTHER}, but"),
     ),
     "an archive of a program that the user has named": (
         ArchiveFacts(5, {UNNAMED: {""}, V1: {OTHER}}),
-        Decision(refusal=f"need program v1, code {OTHER}, but"),
+        Decision(error=f"need program v1, code {OTHER}, but"),
     ),
     "an archive of another program": (
         ArchiveFacts(5, {OTHER_NAME: {OTHER}}),
-        Decision(refusal=f"need program {OTHER_NAME}, but"),
+        Decision(error=f"need program {OTHER_NAME}, but"),
     ),
     "an archive with two doubts": (
         ArchiveFacts(5, {OTHER_PYTHON: {CODE}}, has_several_seeds=True),
@@ -85,12 +85,12 @@ CASES = {
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_the_facts_decide_between_refusal_warning_and_consent(case):
+def test_the_facts_decide_between_error_warning_and_consent(case):
     """The table has a part of each text."""
     facts, expected = CASES[case]
     found = decide(facts, PROGRAM)
-    assert (bool(found.refusal), bool(found.warning)) == (bool(expected.refusal), bool(expected.warning))
-    assert expected.refusal in found.refusal
+    assert (bool(found.error), bool(found.warning)) == (bool(expected.error), bool(expected.warning))
+    assert expected.error in found.error
     assert expected.warning in found.warning
 
 

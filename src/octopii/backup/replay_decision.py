@@ -48,7 +48,7 @@ ReplayFacts = DirectoryFacts | ArchiveFacts
 class Decision(msgspec.Struct, frozen=True):
     """Why the replay is refused, or why it is in doubt. Without either, the program may replay."""
 
-    refusal: str = ""
+    error: str = ""
     warning: str = ""
 
 
@@ -63,15 +63,15 @@ def _decide_directory(facts: DirectoryFacts, program: Program) -> Decision:
         return Decision()
     if others := sorted(each for each in facts.programs if each.code not in ("", program.code)):
         text = f"the log has commands of program {others[0]} after entry {facts.start}, but this is code {program.code}"
-        return Decision(refusal=f"{text}, {_RISK}")
+        return Decision(error=f"{text}, {_RISK}")
 
     doubts = _describe_other_environments(facts.programs, facts, program)
     if facts.differs:
         text = f"this code does not lead to the state and results that the node had at entry {facts.next_snapshot}"
-        return Decision(refusal="; ".join([text, *doubts]))
+        return Decision(error="; ".join([text, *doubts]))
     if not all(each.code for each in facts.programs):
         by_node = _decide_by_node(facts, program.code)
-        if by_node.refusal:
+        if by_node.error:
             return by_node
         doubts.append(by_node.warning)
     return Decision(warning="; ".join(filter(None, doubts)))
@@ -101,7 +101,7 @@ def _decide_by_node(facts: DirectoryFacts, code: str) -> Decision:
         others = sorted(each for each in facts.programs - {facts.last_program} if each.base and not each.code)
         if others and facts.last_program.base and code == applied_by:
             text = f"the log has commands of program {others[0]}, but this is the code of {facts.last_program}"
-            return Decision(refusal=f"{text}, {_RISK}")
+            return Decision(error=f"{text}, {_RISK}")
         applied_by = None if set(others) == facts.programs else applied_by
     if not (code and applied_by):
         text = f"it is not known whether this code has applied {entries}"
@@ -110,7 +110,7 @@ def _decide_by_node(facts: DirectoryFacts, code: str) -> Decision:
         return Decision()
     text = f"code {applied_by} has applied {entries}, but this is code {code}"
     if not facts.next_snapshot:
-        return Decision(refusal=f"{text}, {_RISK}")
+        return Decision(error=f"{text}, {_RISK}")
     trial = f"both lead to the same state at entry {facts.next_snapshot}, but may differ before it"
     return Decision(warning=f"{text}; {trial}")
 
@@ -121,7 +121,7 @@ def _decide_archive(facts: ArchiveFacts, program: Program) -> Decision:
     for name, codes in sorted(facts.codes.items()):
         if program.code and (others := sorted(codes - {program.code, ""})):
             needed = _describe_program(name, others[0])
-            return Decision(refusal=f"{entries} need {needed}, but this is code {program.code}, {_RISK}")
+            return Decision(error=f"{entries} need {needed}, but this is code {program.code}, {_RISK}")
         if not program.code or "" in codes:
             doubts.append(f"it is not known whether this code has applied {entries}")
         else:

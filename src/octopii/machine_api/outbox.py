@@ -22,7 +22,7 @@ class Outbox:
         self.environment: Final = environment
         self.calls: Final[list[Any]] = []
         """The `TaskCall`s, until the owner has taken or dropped them."""
-        self.refusals: int = 0
+        self.rejections: int = 0
         """How often `add` has raised. A command that it raised in cannot be replayed without the cluster's jobs."""
 
     def add(self, call: Any) -> None:
