@@ -19,6 +19,6 @@ repos:
         pass_filenames: false
       - id: rules
         name: rules of CONTRIBUTING.md
-        entry: .venv/bin/python -m pytest -q -p no:randomly tests/test_tidy.py
+        entry: .venv/bin/python -m pytest -q -p no:randomly tests/checks/test_tidy.py
         language: system
         pass_filenames: false

@@ -56,18 +56,18 @@ FOUND_PYTHONS = $(foreach version,$(VERSIONS),$(call find_python,$(version)))
 PYTHONS ?= $(FOUND_PYTHONS)
 # What may differ between versions of Python: annotations, syntax trees, frames, bytecode, the internals of asyncio,
 # and the order of everything.
-PORTABLE := tests/typed tests/test_state_machine.py tests/machine_api/test_snapshot_format.py tests/test_docs.py \
+PORTABLE := tests/typed tests/package/test_state_machine.py tests/machine_api/test_snapshot_format.py tests/manual/test_docs.py \
 	tests/walrus/test_interruptions.py tests/client/api/test_elections.py tests/worker/test_workers.py \
 	tests/worker/test_attempts.py tests/cli/sql/test_dumps.py tests/node/test_interrupter.py \
 	tests/client/api/test_lock_mistakes.py tests/client/api/test_left_threads.py tests/program \
-	tests/test_interpreter.py tests/client/test_first_use_at_exit.py tests/test_counts.py \
+	tests/package/test_interpreter.py tests/client/test_first_use_at_exit.py tests/costs/test_counts.py \
 	tests/node/test_stop_snapshot.py::test_the_interpreter_ends \
 	tests/walrus/test_after_errors.py::test_each_append_is_synced_under_eager_tasks
 # Large cases in these files. They do not depend on the version, and `make integration` runs them once.
 NOT_PORTABLE := tests/cli/sql/test_dumps.py::test_a_database_above_the_size_of_a_command \
-	tests/test_docs.py::test_the_story_in_the_page_on_simulation_is_such_as_its_program_tells
+	tests/manual/test_docs.py::test_the_story_in_the_page_on_simulation_is_such_as_its_program_tells
 # What a new Python is most likely to break, for `make test-newest-python`. Its environment has no gevent.
-FRAGILE := tests/test_interpreter.py tests/program tests/client/test_exit.py tests/typed/test_annotations.py \
+FRAGILE := tests/package/test_interpreter.py tests/program tests/client/test_exit.py tests/typed/test_annotations.py \
 	tests/typed/test_short_annotations.py tests/django/test_functions.py tests/django/test_patterns.py
 # The parts that work without a real node, for `make test-quick`. Pytest refuses a path that no longer exists.
 QUICK := tests/raft tests/walrus tests/wire tests/store tests/typed tests/machines tests/program tests/replica \
@@ -76,7 +76,7 @@ QUICK := tests/raft tests/walrus tests/wire tests/store tests/typed tests/machin
 DEPENDENT := tests/cli/test_help.py tests/cli/test_kv.py tests/cli/test_certs.py tests/cli/test_terminal.py \
 	tests/cli/sql/test_rows.py tests/http/test_calls.py tests/http/test_keys.py tests/http/test_metrics.py \
 	tests/sql/test_functions.py tests/sql/test_connection_state.py tests/sql/test_quick.py tests/sql/test_known_reads.py \
-	tests/django/test_functions.py tests/test_otel.py tests/client/test_dialling.py \
+	tests/django/test_functions.py tests/package/test_otel.py tests/client/test_dialling.py \
 	tests/sql/test_determinism.py tests/sql/test_dialect.py tests/wire/test_format.py tests/wire/test_decoders.py \
 	tests/jobs/test_schedules.py tests/typed/test_large_containers.py tests/node/test_unreachable.py \
 	tests/node/test_certificate_files.py tests/http/test_server.py tests/http/test_carriers.py::test_both_carry_the_same \
@@ -176,7 +176,7 @@ WITH_SLOW := not heavy and not integration
 MARKS     := $(WITH_SLOW)$(if $(findstring tests/,$(ARGS)),, and not slow)
 # More workers than processors, because tests with real nodes wait much. Each worker collects all files that it may need.
 run_suite := -m pytest -n 3 --dist worksteal -m '$(MARKS)' $(seed_option) \
-	--ignore=tests/integration --deselect tests/test_tidy.py::test_the_tree_is_tidy
+	--ignore=tests/integration --deselect tests/checks/test_tidy.py::test_the_tree_is_tidy
 
 test: $(VENV)/.ready
 	$(BIN)/python $(run_suite) $(ARGS)
@@ -236,9 +236,9 @@ FLOORS_MARKS ?= not heavy
 install_floors := $(BIN)/python -m pip --python $(FLOORS)/bin/python install --quiet --disable-pip-version-check \
 	--only-binary :all: --no-compile -c $(FLOORS)/constraints.txt
 
-$(FLOORS)/.ready: $(VENV)/.ready tests/floors.py
+$(FLOORS)/.ready: $(VENV)/.ready tests/checks/floors.py
 	$(BIN)/python -m venv --clear --without-pip $(FLOORS)
-	$(BIN)/python -m tests.floors > $(FLOORS)/constraints.txt
+	$(BIN)/python -m tests.checks.floors > $(FLOORS)/constraints.txt
 	$(install_floors) setuptools
 	$(install_floors) --no-build-isolation -e '.[django,http,otel,sql]' hypothesis opentelemetry-sdk pytest \
 		pytest-randomly pytest-timeout pytest-xdist pyyaml
@@ -253,7 +253,7 @@ test-floors: $(FLOORS)/.ready
 # Each run resolves them again. VERSIONS=3.11 chooses another Python.
 NEWEST := $(VENV)/newest
 # The slower tests of these files use the dependencies in ways that `make test` does not. ARGS leaves them out.
-SLOW_DEPENDENT := tests/test_docs.py tests/test_examples.py tests/node/test_tls.py
+SLOW_DEPENDENT := tests/manual/test_docs.py tests/manual/test_examples.py tests/node/test_tls.py
 
 test-newest:
 	"$(lastword $(PYTHON) $(FOUND_PYTHONS))" -m venv --clear $(NEWEST)
@@ -268,8 +268,8 @@ check: $(VENV)/.ready
 	$(BIN)/lint-imports --no-cache --no-logo
 	$(BIN)/mypy --platform linux
 	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin
-	$(BIN)/python -m pytest -q -p no:randomly tests/test_tidy.py tests/test_exports.py \
-		tests/test_interpreter.py::test_no_other_module_uses_internal_attributes
+	$(BIN)/python -m pytest -q -p no:randomly tests/checks/test_tidy.py tests/package/test_exports.py \
+		tests/package/test_interpreter.py::test_no_other_module_uses_internal_attributes
 
 programs: $(VENV)/.ready
 	$(BIN)/python -m tests.integration.software $(PROGRAMS)
@@ -294,7 +294,7 @@ dist: $(VENV)/.ready-release
 	rm -rf dist
 	$(BIN)/python -m build --no-isolation
 	$(BIN)/python -m twine check --strict dist/*
-	$(BIN)/python -m tests.installed_wheel $(PYTHONS)
+	$(BIN)/python -m tests.checks.installed_wheel $(PYTHONS)
 
 bench: $(VENV)/.ready-bench
 	$(BIN)/python -m bench $(ARGS)

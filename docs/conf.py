@@ -20,8 +20,8 @@ sys.path[:0] = [str(ROOT / "src"), str(ROOT)]
 
 from octopii import task  # noqa: E402 - found through the path above
 from octopii.version import __version__  # noqa: E402 - likewise
-from tests.api_reference import HOOKS, find_flaws, public_bases  # noqa: E402 - likewise
-from tests.reference import commands  # noqa: E402 - likewise
+from tests.manual.api_reference import HOOKS, find_flaws, public_bases  # noqa: E402 - likewise
+from tests.manual.reference import commands  # noqa: E402 - likewise
 
 project = "Octopii"
 author = "the Octopii authors"

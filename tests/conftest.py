@@ -16,7 +16,7 @@ import pytest
 
 from octopii.compat import deprecation
 
-pytest_plugins = ["tests.sweeps"]
+pytest_plugins = ["tests.checks.sweeps"]
 
 # A failed assertion in these support modules shows its values, as in a test file. The modules are named one by one,
 # because Octopii does not check whether a rewritten module has changed since its import, plugins import some modules

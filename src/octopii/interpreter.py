@@ -4,7 +4,7 @@ Released programs rely on the effects of these tricks, so they stay. **Add nothi
 case could only be handled with such a trick, refuse the case with a clear error, or document it.
 
 This module has the mechanisms, which may change with each release of Python. The callers decide what to do with the
-results. `tests/test_interpreter.py` checks every mechanism, on every supported Python.
+results. `tests/package/test_interpreter.py` checks every mechanism, on every supported Python.
 
 - `stack`, `current_stack`, `module_name`, `local_variables`: a deprecation warning names the user's line. An election
   tells apart the pieces of work of an executor. The write-ahead log refuses a call from a signal handler that has

@@ -19,8 +19,8 @@ from tests.attacks.target import (
     running_target,
     write_and_read,
 )
-from tests.sampling import sample
-from tests.waiting import eventually, until
+from tests.support.sampling import sample
+from tests.support.waiting import eventually, until
 
 MAX_MIB = 300
 ATTACK_SECONDS = 60.0

@@ -12,7 +12,7 @@ from contextlib import AsyncExitStack
 from octopii import Change, Client, LockLost, NotApplied, OutcomeUnknown
 from octopii.client.api.locks import Lock
 from tests.chaos.cluster import ELECTION_SECONDS
-from tests.waiting import until
+from tests.support.waiting import until
 
 LOCKERS, WATCHERS = 3, 3
 

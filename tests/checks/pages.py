@@ -4,15 +4,15 @@ import ast
 import fnmatch
 import functools
 
-from tests.tidy import ROOT, Source, imported_modules, project_files
+from tests.checks.tidy import ROOT, Source, imported_modules, project_files
 
 PAGES = [path for path in project_files() if path.endswith(".md")]
 
-NOT_SCANNED = ("tests/documents.py", "tests/checks/shards.py", "tests/tidy.py")
+NOT_SCANNED = ("tests/manual/documents.py", "tests/checks/shards.py", "tests/checks/tidy.py")
 """The first loads every page, but its callers name the pages that they use. The others only list pages."""
 
 LISTS = {"DOCUMENTS": "*.md", "IN_ONE_PROCESS": "docs/*.md", "RECIPES": "docs/*.md"}
-"""The names in tests/documents.py that stand for many pages."""
+"""The names in tests/manual/documents.py that stand for many pages."""
 
 
 def find_pages(files):
@@ -40,7 +40,7 @@ def _scan(file):
 
     texts = {node.value for node in source.nodes(ast.Constant) if isinstance(node.value, str)}
     texts |= {"".join(map(_as_pattern, node.values)) for node in source.nodes(ast.JoinedStr)}
-    texts |= {pattern for name, pattern in LISTS.items() if f"tests.documents.{name}" in modules}
+    texts |= {pattern for name, pattern in LISTS.items() if f"tests.manual.documents.{name}" in modules}
     return [path for path in paths if (ROOT / path).exists()], {text for text in texts if text.endswith(".md")}
 
 

@@ -11,7 +11,7 @@ import pytest
 from octopii import CallTimeout
 from tests.checks.shards import GATE, TABLES, find_part, is_only_slow, may_have_tests, slice_names
 from tests.checks.steps import OUTCOMES_FILE, REPEAT_FILE, Outcomes
-from tests.waiting import SlowStart
+from tests.support.waiting import SlowStart
 
 TIMEOUTS = (CallTimeout, SlowStart, subprocess.TimeoutExpired)
 """A plain `TimeoutError` and pytest's own time limit are left out: they also end a wait for a value that is wrong."""

@@ -5,7 +5,7 @@ import hashlib
 import os
 
 from tests.checks.shards import Shard
-from tests.tidy import ROOT, project_files
+from tests.checks.tidy import ROOT, project_files
 
 RECORDS = ROOT / "build" / "release-check"
 """Has a file for each shard that has passed: the hash of its inputs, and then the results of its steps."""

@@ -6,7 +6,7 @@ import venv
 
 import pytest
 
-from tests.tidy import ROOT
+from tests.checks.tidy import ROOT
 
 
 @pytest.mark.integration

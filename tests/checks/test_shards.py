@@ -14,9 +14,9 @@ from tests.applications.runs import APPLICATIONS
 from tests.checks.pages import find_pages
 from tests.checks.records import is_input
 from tests.checks.shards import GATE, INTEGRATION, SHARDS, SWEEPS, TABLES, VARIANTS, find_part, matches, may_have_tests
+from tests.checks.tidy import ROOT
 from tests.integration.software import CONDA_PACKAGES, PACKAGES
 from tests.releases.commits import COMMITS, LAST_RELEASE
-from tests.tidy import ROOT
 
 GATE_COMMANDS = re.findall(r'^ +"(make .*)"', (ROOT / ".ci/run").read_text(), re.MULTILINE)
 COMMANDS = [*GATE_COMMANDS, *(command for shard in SHARDS.values() for command in shard.commands)]
@@ -94,7 +94,7 @@ def test_each_test_belongs_to_the_gate_or_to_a_shard():
     """The only test that the three targets leave out is part of `make check`."""
     selections = [selected_by(command) for command in find_commands("test", *TABLES)]
     assert all(selections)
-    assert set(markers_by_test()).difference(*selections) == {"tests/test_tidy.py::test_the_tree_is_tidy"}
+    assert set(markers_by_test()).difference(*selections) == {"tests/checks/test_tidy.py::test_the_tree_is_tidy"}
     assert "make check" in GATE_COMMANDS
 
 
@@ -146,7 +146,7 @@ def test_slow_variants_leave_one_case_to_make_test():
     "prefix",
     [
         "node/test_processes.py::test_a_killed_leader_loses_and_doubles_nothing",
-        "test_docs.py::test_the_code_in_the_documents_runs[README.md",
+        "manual/test_docs.py::test_the_code_in_the_documents_runs[README.md",
         "releases/test_data.py::test_cluster[",
     ],
 )

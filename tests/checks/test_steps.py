@@ -5,7 +5,7 @@ import sys
 import pytest
 
 from tests.checks.steps import MAX_REPEATS, StepRunner
-from tests.tidy import ROOT
+from tests.checks.tidy import ROOT
 
 pytestmark = pytest.mark.integration
 
@@ -19,7 +19,7 @@ PRELUDE = """
 import asyncio, atexit, os, pathlib, subprocess
 import pytest
 from octopii import CallTimeout
-from tests.waiting import SlowStart, wait_until
+from tests.support.waiting import SlowStart, wait_until
 
 def is_first_run(name):
     with open("runs", "a") as runs:

@@ -8,9 +8,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests import sweeps
-from tests.checks import records
-from tests.tidy import ROOT
+from tests.checks import records, sweeps
+from tests.checks.tidy import ROOT
 
 SWEEPS = """
 import itertools
@@ -23,7 +22,7 @@ def test_failing(sweep, name):
     sweep(check)
 
 def test_minutes(sweep, monkeypatch):
-    monkeypatch.setattr("tests.sweeps.time", type("Clock", (), {"monotonic": itertools.count(step=60).__next__}))
+    monkeypatch.setattr("tests.checks.sweeps.time", type("Clock", (), {"monotonic": itertools.count(step=60).__next__}))
     sweep(lambda seed: None)
 """
 
@@ -33,7 +32,16 @@ def run_pytest(tmp_path, monkeypatch):
     """Return a function that runs `SWEEPS` with some arguments, and returns the output."""
     (tmp_path / "test_small.py").write_text(SWEEPS)
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
-    command = [sys.executable, "-m", "pytest", "--disable-plugin-autoload", "-p", "timeout", "-p", "tests.sweeps"]
+    command = [
+        sys.executable,
+        "-m",
+        "pytest",
+        "--disable-plugin-autoload",
+        "-p",
+        "timeout",
+        "-p",
+        "tests.checks.sweeps",
+    ]
     return lambda *words: subprocess.run([*command, *words], cwd=tmp_path, capture_output=True, text=True).stdout
 
 

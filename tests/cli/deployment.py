@@ -19,12 +19,12 @@ import pytest
 
 from octopii.cli.common import DEFAULT_MACHINE
 from tests.cli.processes import invoke
-from tests.documents import ROOT
 from tests.integration.software import require
+from tests.manual.documents import ROOT
 from tests.node.cluster import free_addresses
-from tests.readiness import wait_until_ready, why_not_ready
 from tests.support.linux import require_linux
 from tests.support.processes import OCTOPII, TIMEOUT_SECONDS, Server, close_all
+from tests.support.readiness import wait_until_ready, why_not_ready
 
 
 def blocks(page: str, section: str, language: str) -> list[str]:

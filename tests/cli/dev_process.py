@@ -8,7 +8,7 @@ import urllib.request
 
 from tests.node.cluster import free_addresses
 from tests.support.processes import OCTOPII
-from tests.waiting import wait_long
+from tests.support.waiting import wait_long
 
 
 class Dev:

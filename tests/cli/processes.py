@@ -10,7 +10,7 @@ from typer.testing import CliRunner
 
 from octopii.cli.app import app
 from tests.support.processes import OCTOPII, TIMEOUT_SECONDS
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 def octopii(

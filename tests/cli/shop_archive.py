@@ -7,7 +7,7 @@ import pytest
 from octopii import BlockingNode
 from octopii.node import driver
 from tests.cli.shop import NAMES, Shop, config_for
-from tests.waiting import wait_long
+from tests.support.waiting import wait_long
 
 
 @pytest.fixture(scope="module")

@@ -17,7 +17,7 @@ from tests.cli.shop import MACHINE, NAMES, state
 from tests.cli.shop_archive import archive as archive
 from tests.node.cluster import free_addresses
 from tests.support.processes import OCTOPII, Server
-from tests.waiting import wait_long
+from tests.support.waiting import wait_long
 
 
 @pytest.fixture

@@ -16,7 +16,7 @@ from octopii.version import __version__
 from tests.cli.processes import invoke, one_line
 from tests.node.cluster import free_addresses
 from tests.support.processes import OCTOPII, Servers, running_cluster
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -14,9 +14,9 @@ from octopii.cli.exit_codes import EXIT_CORRUPT
 from octopii.client.core.limits import ClientLimits, ConnectionSettings
 from octopii.walrus.inspect import ReadOnlyLog
 from tests.cli.processes import invoke
-from tests.corruption import KINDS, choose_place
+from tests.support.corruption import KINDS, choose_place
 from tests.support.processes import TIMEOUT_SECONDS, Server, Servers
-from tests.waiting import wait_long
+from tests.support.waiting import wait_long
 
 CORRUPTIONS = 500
 

@@ -17,11 +17,11 @@ from octopii.jobs.states import KEEP_CANCELLED_SECONDS
 from octopii.store.store import StoreLimits
 from tests.cli.deployment import Deployment, blocks, certificates, without_systemd
 from tests.cli.processes import invoke
-from tests.documents import ROOT
+from tests.manual.documents import ROOT
 from tests.node.cluster import free_addresses
 from tests.sql.member import Member
 from tests.support.processes import TIMEOUT_SECONDS
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 __all__ = ["certificates"]  # a fixture
 

@@ -12,9 +12,9 @@ import pytest
 from rich.console import Console
 
 from octopii.cli.demo import _load
-from tests.sampling import sample
 from tests.support.linux import require_linux
 from tests.support.processes import OCTOPII, TIMEOUT_SECONDS
+from tests.support.sampling import sample
 
 program = _load("kill_the_leader")
 

@@ -8,7 +8,7 @@ import pytest
 from tests.cli.deployment import Deployment, blocks, certificates  # noqa: F401  # a fixture
 from tests.cli.processes import invoke
 from tests.support.processes import TIMEOUT_SECONDS
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 HOSTS = (3, 2, 1)
 

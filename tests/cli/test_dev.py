@@ -21,9 +21,9 @@ from octopii.cli.dev.directory import NAME, DevDirectory
 from octopii.cli.processes import running_processes
 from tests.cli.dev_process import Dev, get, is_reachable
 from tests.cli.processes import invoke, octopii, one_line
-from tests.documents import blocks
+from tests.manual.documents import blocks
 from tests.node.cluster import free_addresses
-from tests.waiting import wait_long
+from tests.support.waiting import wait_long
 
 pytestmark = pytest.mark.integration
 

@@ -13,7 +13,7 @@ from octopii.machines import KvStateMachine
 from octopii.testing.cluster import FAST_SETTINGS, LocalCluster
 from tests.cli.processes import invoke
 from tests.node.cluster import free_addresses, wait_for_cluster_version
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 FORWARDED = "forwarded.invalid:15001"
 

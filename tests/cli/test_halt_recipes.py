@@ -10,7 +10,7 @@ import pytest
 from tests.cli.deployment import Deployment, blocks, certificates  # noqa: F401  # a fixture
 from tests.cli.processes import invoke
 from tests.support.processes import TIMEOUT_SECONDS
-from tests.waiting import wait_long
+from tests.support.waiting import wait_long
 
 pytestmark = pytest.mark.integration
 

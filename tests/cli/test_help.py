@@ -11,8 +11,8 @@ import typer
 
 from octopii.cli.app import app
 from tests.cli.processes import octopii
+from tests.manual.reference import commands
 from tests.node.cluster import free_addresses
-from tests.reference import commands
 from tests.support.processes import Server
 
 EXAMPLES = [

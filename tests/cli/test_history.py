@@ -12,7 +12,7 @@ from tests.cli import shop
 from tests.cli.processes import invoke, one_line
 from tests.cli.shop import MACHINE, NAMES, Shop, config_for, history, state
 from tests.support.processes import OCTOPII
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -10,7 +10,7 @@ from octopii.sql.messages import Block, Commit, Statement, Transaction, Upload, 
 from octopii.sql.uploads import encode_block
 from tests.cli.processes import invoke
 from tests.cli.shop import config_for, history
-from tests.waiting import wait_long
+from tests.support.waiting import wait_long
 
 INSERT = "INSERT INTO item VALUES (?)"
 ROWS = [[f"{number:0999}"] for number in range(1500)]

@@ -11,7 +11,7 @@ from octopii.cli import job as job_command
 from octopii.client.api.jobs import Job, Jobs
 from tests.cli.processes import invoke, one_line
 from tests.cli.screen import on_terminal
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -11,9 +11,9 @@ import pytest
 from octopii import Client
 from tests.cli.processes import invoke
 from tests.node.cluster import TIMEOUT
-from tests.readiness import why_not_ready
 from tests.support.processes import ProcessCluster, retried, toml
-from tests.waiting import eventually, until
+from tests.support.readiness import why_not_ready
+from tests.support.waiting import eventually, until
 
 pytestmark = pytest.mark.integration
 

@@ -8,7 +8,7 @@ import pytest
 
 from octopii import BlockingClient, TypedStateMachine, command
 from tests.cli.processes import invoke, one_line
-from tests.documents import BLOCKS
+from tests.manual.documents import BLOCKS
 
 pytestmark = pytest.mark.integration
 

@@ -22,7 +22,7 @@ from tests.cli.processes import invoke, octopii, one_line
 from tests.integration.software import require
 from tests.node.cluster import free_addresses
 from tests.support.processes import TIMEOUT_SECONDS, Server
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 __all__ = ["certificates"]  # a fixture
 

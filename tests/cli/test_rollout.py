@@ -9,7 +9,7 @@ from rich.console import Console
 from octopii.cli.rollout import describe_rollout, waits_for_operator
 from octopii.cli.status import _page, quorum_warning
 from octopii.cli.systemd import describe
-from tests.documents import blocks
+from tests.manual.documents import blocks
 from tests.replica.deploy.rollouts import order, remove, restart, start, started, with_rules
 
 

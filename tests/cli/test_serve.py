@@ -16,9 +16,9 @@ from octopii.version import __version__
 from tests.cli.processes import invoke, octopii, one_line
 from tests.http.requests import request
 from tests.node.cluster import free_addresses
-from tests.sampling import sample
 from tests.support.processes import Server
-from tests.waiting import wait_long
+from tests.support.sampling import sample
+from tests.support.waiting import wait_long
 
 pytestmark = pytest.mark.integration
 

@@ -10,8 +10,8 @@ import pytest
 
 from tests.cli.processes import invoke, octopii, one_line
 from tests.node.cluster import free_addresses
-from tests.sampling import sample
 from tests.support.processes import Server, Servers, running_cluster
+from tests.support.sampling import sample
 
 pytestmark = pytest.mark.integration
 

@@ -11,7 +11,7 @@ from octopii.cli.status import _page, _role, _warnings, no_leader_text, quorum_w
 from octopii.http.metrics import MetricsWriter
 from tests.cli.processes import invoke
 from tests.replica.clusters import Cluster
-from tests.waiting import wait_long
+from tests.support.waiting import wait_long
 
 VOTERS = {"voters": [1, 2, 3], "learners": [4]}
 

@@ -17,7 +17,7 @@ import pytest
 from octopii.walrus import NoFsync, SyncEach, Walrus
 from tests.cli.processes import invoke
 from tests.support.processes import OCTOPII
-from tests.waiting import wait_for_input
+from tests.support.waiting import wait_for_input
 
 pytestmark = pytest.mark.integration
 

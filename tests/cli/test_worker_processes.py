@@ -16,7 +16,7 @@ from tests.support.linux import require_linux
 from tests.support.mixed_releases import releases, servers, start  # noqa: F401  (the first is a fixture)
 from tests.support.processes import TIMEOUT_SECONDS, WorkerProcess, close_all
 from tests.support.short_leases import FAST
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -27,7 +27,7 @@ from tests.node.authorities import TEAM, Issued, mount
 from tests.node.certificates import Certificates
 from tests.node.cluster import TIMEOUT
 from tests.node.internals import accepted_connections, node_driver
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 def context_of(directory, holder):

@@ -16,7 +16,7 @@ from octopii.net.connection import dial
 from tests.node.certificates import Certificates
 from tests.node.cluster import TIMEOUT
 from tests.support.descriptors import descriptor_targets
-from tests.waiting import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs the listen queue and /proc of Linux")
 

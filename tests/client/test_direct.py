@@ -21,7 +21,7 @@ from octopii.testing.cluster import LocalCluster
 from tests.client.spare_connections import Echo, patient
 from tests.node.certificates import Certificates
 from tests.node.cluster import TIMEOUT
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 __all__ = ["patient"]  # a fixture
 

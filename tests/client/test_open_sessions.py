@@ -12,7 +12,7 @@ from octopii.client import open_sessions
 from octopii.client.open_sessions import EXIT_SECONDS, SessionToClose
 from octopii.net import blocking
 from tests.node.cluster import TIMEOUT, running
-from tests.waiting import until
+from tests.support.waiting import until
 
 ASYNC = """
 import asyncio, sys

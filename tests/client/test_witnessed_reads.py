@@ -15,7 +15,7 @@ from octopii.wire.access import ClientRole
 from tests.client.spare_connections import Echo, patient  # noqa: F401
 from tests.node.certificates import Certificates
 from tests.node.cluster import TIMEOUT
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

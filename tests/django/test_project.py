@@ -25,10 +25,10 @@ from octopii.version import CLUSTER_VERSION
 from tests.cli.dev_process import Dev, get, is_reachable
 from tests.cli.processes import invoke
 from tests.django.project.parts import Both
-from tests.documents import blocks
+from tests.manual.documents import blocks
 from tests.node.cluster import free_addresses
 from tests.support.processes import OCTOPII
-from tests.waiting import wait_long
+from tests.support.waiting import wait_long
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
 

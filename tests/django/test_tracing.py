@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from octopii.django import DjangoSqlite
-from tests.documents import ROOT
+from tests.manual.documents import ROOT
 
 pytestmark = pytest.mark.integration
 
@@ -15,7 +15,7 @@ import django, sys
 from django.conf import settings
 from django.db import connection, transaction
 import octopii.django
-from tests.spans import recording
+from tests.support.spans import recording
 
 settings.configure(
     DATABASES={"default": {"ENGINE": "octopii.django.db", "NAME": sys.argv[1], "OPTIONS": {"timeout": 60}}},

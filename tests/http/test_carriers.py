@@ -22,7 +22,7 @@ from tests.http.raw_clients import Clients, put_head, read_all
 from tests.http.requests import problem, request
 from tests.http.secure_nodes import secure_node
 from tests.node.certificates import Certificates
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

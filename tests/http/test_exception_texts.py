@@ -15,7 +15,7 @@ from tests.http.asgi_servers import serving
 from tests.http.requests import request
 from tests.http.secure_nodes import client_context, secure_node
 from tests.node.certificates import Certificates
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 SECRET = "ada@example.com"
 PATHS = ("livez", "readyz", "metrics", "v1/status", "v1/jobs/status", "v1/kv/a?timeout=1", "v1/keys?timeout=1")

@@ -14,7 +14,7 @@ from octopii.replica.status import limits
 from octopii.store.built_in import BuiltInState
 from tests.cli.processes import invoke
 from tests.http.requests import request
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 ODD_QUEUE = 'a"} 1 \\n <b>ü'
 

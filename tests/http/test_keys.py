@@ -11,7 +11,7 @@ from octopii.machines import KvStateMachine
 from octopii.testing.cluster import LocalCluster
 from tests.http.event_streams import Events
 from tests.http.requests import Answer, problem, request
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture

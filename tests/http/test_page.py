@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from octopii.http import admission, parser, server, watches
-from tests.documents import ROOT
 from tests.http import metrics_table
 from tests.http.requests import problem, request, wait_until_ready
+from tests.manual.documents import ROOT
 from tests.node.cluster import free_addresses
 
 PAGE = ROOT / "docs" / "http.md"

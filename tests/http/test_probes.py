@@ -13,7 +13,7 @@ from octopii.testing.cluster import FAST_SETTINGS, LocalCluster
 from tests.http.event_streams import Events
 from tests.http.raw_clients import Clients, read_all
 from tests.http.requests import problem, request, wait_until_ready
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 StartCluster = Callable[..., LocalCluster]
 

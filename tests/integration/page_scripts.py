@@ -8,8 +8,8 @@ import signal
 import subprocess
 from pathlib import Path
 
-from tests.documents import BLOCKS, ROOT, blocks, can_run, runs_in_a_shell
 from tests.integration.software import require
+from tests.manual.documents import BLOCKS, ROOT, blocks, can_run, runs_in_a_shell
 from tests.node.cluster import to_free_ports
 from tests.support.inline_commands import inline_commands, is_complete
 from tests.support.processes import OCTOPII

@@ -19,7 +19,7 @@ from octopii import BlockingClient, ClientLimits, CommandError, ConnectionSettin
 from tests.integration import shop
 from tests.integration.shop import Shop
 from tests.support.processes import TIMEOUT_SECONDS, Servers
-from tests.waiting import wait_for_input, wait_until
+from tests.support.waiting import wait_for_input, wait_until
 
 PINNED = ClientLimits(connection=ConnectionSettings(follow_leader=False))
 """A client with these limits stays with its node."""

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from tests.integration.software import require
 from tests.node.cluster import free_addresses
-from tests.waiting import wait_long
+from tests.support.waiting import wait_long
 
 BUCKET = "backups"
 KEY, SECRET = "octopii", "only-for-this-test"

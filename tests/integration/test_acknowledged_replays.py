@@ -19,7 +19,7 @@ from tests.integration import till
 from tests.integration.till import Till
 from tests.integration.tills import Tills, open_tills
 from tests.support.processes import TIMEOUT_SECONDS
-from tests.waiting import wait_long
+from tests.support.waiting import wait_long
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(400)]
 

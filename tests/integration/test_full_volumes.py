@@ -16,7 +16,7 @@ from tests.cli.processes import octopii, one_line
 from tests.integration.software import require
 from tests.node.cluster import free_addresses
 from tests.support.processes import Server
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("mounts")]
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.documents import blocks
+from tests.manual.documents import blocks
 
 pytestmark = pytest.mark.integration
 

@@ -14,8 +14,8 @@ import yaml  # type: ignore[import-untyped]
 
 from octopii import Config
 from octopii.cli.serve import grace_seconds
-from tests.documents import BLOCKS, blocks
 from tests.integration.kubernetes.control_plane import CHART, ApiError, ControlPlane, control_plane, run_helm, wait_for
+from tests.manual.documents import BLOCKS, blocks
 from tests.support.processes import OCTOPII
 
 pytestmark = pytest.mark.integration

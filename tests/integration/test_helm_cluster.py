@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 
 from octopii.cli.exit_codes import EXIT_USAGE
-from tests.documents import blocks
 from tests.integration.kubernetes.cert_manager import Issuer
 from tests.integration.kubernetes.cluster import Cluster, running_cluster
 from tests.integration.kubernetes.container import MISSING_TAG
 from tests.integration.kubernetes.control_plane import ApiError, wait_for
+from tests.manual.documents import blocks
 
 pytestmark = pytest.mark.integration
 

@@ -8,7 +8,7 @@ import pytest
 from octopii.version import CLUSTER_VERSION
 from tests.cli.processes import octopii
 from tests.support.mixed_releases import add, releases, servers, start, statuses  # noqa: F401  (a fixture)
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

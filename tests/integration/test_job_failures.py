@@ -13,7 +13,7 @@ import pytest
 from octopii import BlockingClient, JobFailed, NotApplied, OutcomeUnknown
 from tests.integration import job_tasks
 from tests.support.processes import TIMEOUT_SECONDS, WorkerProcess, running_cluster
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

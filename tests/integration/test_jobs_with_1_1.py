@@ -9,7 +9,7 @@ import pytest
 from octopii import BlockingClient, BlockingWorker, VersionNotActive, task
 from octopii.version import CLUSTER_VERSION
 from tests.support.mixed_releases import assert_agreement, python, releases, servers, start  # noqa: F401  (a fixture)
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
 

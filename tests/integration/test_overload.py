@@ -28,7 +28,7 @@ from octopii.machines import CompositeStateMachine
 from octopii.node.server import MAX_CLIENT_REQUESTS
 from octopii.replica.calls import throttle
 from tests.support.processes import running_cluster
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -18,12 +18,12 @@ from octopii import BlockingClient
 from octopii.http.job_reader import JobReport
 from octopii.http.metrics import _job_metrics
 from tests.cli.processes import octopii
-from tests.documents import blocks
 from tests.http.requests import request
 from tests.integration.software import require
+from tests.manual.documents import blocks
 from tests.node.cluster import free_addresses
 from tests.support.processes import Server, running_cluster
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -13,13 +13,13 @@ import pytest
 from octopii import BlockingNode, Config
 from octopii.http import HttpServer
 from octopii.testing.cluster import FAST_SETTINGS
-from tests.documents import BLOCKS
 from tests.http.event_streams import forget_history
 from tests.http.requests import TIMEOUT_SECONDS, request
 from tests.integration.software import require
+from tests.manual.documents import BLOCKS
 from tests.node.certificates import Certificates
 from tests.node.cluster import free_addresses
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 sync_api = pytest.importorskip("playwright.sync_api", reason="playwright is missing: run make integration")
 

@@ -9,7 +9,7 @@ import pytest
 from octopii import BlockingClient, TypedStateMachine, command, query
 from octopii.sim import Simulation, Workload
 from tests.integration.rollouts import Customer, Rollout, assert_all_have, marks, release, wait_for
-from tests.sampling import sample
+from tests.support.sampling import sample
 from tests.typed.checked_reuse import checking_reuse
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.node.cluster import free_addresses
-from tests.waiting import wait_long
+from tests.support.waiting import wait_long
 
 pytestmark = pytest.mark.integration
 

@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.documents import BLOCKS, DOCUMENTS, ROOT, blocks, runs_in_a_shell
 from tests.integration.page_scripts import (
     FILES,
     commands_of,
@@ -19,6 +18,7 @@ from tests.integration.page_scripts import (
     run_script,
     script_from_page,
 )
+from tests.manual.documents import BLOCKS, DOCUMENTS, ROOT, blocks, runs_in_a_shell
 
 pytestmark = pytest.mark.integration
 

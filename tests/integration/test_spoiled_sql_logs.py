@@ -12,7 +12,7 @@ from tests.integration.rollouts import old_apsw, wait_for
 from tests.integration.tills import Tills, open_tills
 from tests.releases.commits import unpack_source
 from tests.releases.history import require_history
-from tests.waiting import wait_long
+from tests.support.waiting import wait_long
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(400)]
 

@@ -16,7 +16,7 @@ from tests.integration.tills import open_tills
 from tests.sql.tables import depot
 from tests.sql.tables.deliveries import check_contents, job_keys
 from tests.sql.tables.depot import FAILURES, VISIT, Depot
-from tests.waiting import wait_long
+from tests.support.waiting import wait_long
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(400)]
 

@@ -13,10 +13,10 @@ from msgspec.msgpack import decode, encode
 
 from octopii import BlockingClient, BlockingWorker, sql, task
 from octopii.version import CLUSTER_VERSION
-from tests.documents import blocks
-from tests.spans import paths, spans  # noqa: F401  (a fixture)
+from tests.manual.documents import blocks
 from tests.support.mixed_releases import assert_agreement, servers, start, unpack
 from tests.support.processes import TIMEOUT_SECONDS, WorkerProcess
+from tests.support.spans import paths, spans  # noqa: F401  (a fixture)
 
 # ruff: noqa: F811
 

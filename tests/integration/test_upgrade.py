@@ -21,7 +21,7 @@ from tests.support.mixed_releases import (
     start,
     statuses,
 )
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 __all__ = ["releases"]  # a fixture
 

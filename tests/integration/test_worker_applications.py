@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 
 from octopii import JobFailed, task
-from tests.documents import blocks
 from tests.integration.software import require
+from tests.manual.documents import blocks
 from tests.node.cluster import free_addresses
 from tests.support.processes import TIMEOUT_SECONDS, WorkerProcess, close_all
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

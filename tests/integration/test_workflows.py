@@ -5,8 +5,8 @@ import subprocess
 
 import pytest
 
-from tests.documents import ROOT
 from tests.integration.software import require
+from tests.manual.documents import ROOT
 
 pytestmark = [
     pytest.mark.integration,

@@ -12,9 +12,9 @@ from tests.integration import till
 from tests.integration.rollouts import PINNED, wait_for
 from tests.integration.till import Till
 from tests.node.cluster import free_addresses
-from tests.readiness import wait_until_ready
 from tests.support.processes import TIMEOUT_SECONDS, Server, close_all
-from tests.waiting import wait_long
+from tests.support.readiness import wait_until_ready
+from tests.support.waiting import wait_long
 
 
 class Tills:

@@ -24,7 +24,7 @@ from octopii.jobs.messages import MAX_PAYLOAD_BYTES
 from octopii.jobs.table import JobTable
 from octopii.testing import enqueued_jobs
 from tests.cli.processes import invoke
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 @task(name="size", queue="sizes")

@@ -25,7 +25,7 @@ from octopii.jobs.messages import (
 )
 from octopii.store.messages import encode
 from tests.jobs.tables import START, Table, add, done, take, work
-from tests.tracing import lines_of
+from tests.support.tracing import lines_of
 
 # --- max_running and rate ---------------------------------------------------------------------------------------------
 

@@ -47,7 +47,7 @@ from octopii.store.messages import (
     queue_name,
 )
 from tests.jobs.tables import START, Table, done
-from tests.tracing import lines_of
+from tests.support.tracing import lines_of
 
 SMALL = {"jobs": 12, "size_bytes": 300, "displaceable_jobs": 3, "tasks": 3, "workers": 3, "traceback_bytes": 20}
 LIMITS = (None, TaskLimits(), TaskLimits(1), TaskLimits(0, 2, 3.0), TaskLimits(1, 2, 3.0, per_key=True))

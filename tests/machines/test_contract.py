@@ -8,7 +8,7 @@ from octopii.errors import CommandError
 from octopii.state_machine import SnapshotChunks, StateMachine
 from octopii.testing import check_determinism
 from tests.machines.specimens import SPECIMENS, Specimen, state_of, written
-from tests.sampling import sample
+from tests.support.sampling import sample
 
 pytestmark = pytest.mark.parametrize("specimen", SPECIMENS.values(), ids=SPECIMENS.keys())
 

@@ -26,7 +26,7 @@ from octopii.wire.entries import ApplyFailedResult
 from tests.machines.replicas import ThreeReplicas
 from tests.machines.specimens import written
 from tests.node.cluster import TIMEOUT, running
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 
 class Names(StateMachine):

@@ -28,8 +28,8 @@ from tests.mutants.planting import Check, Mutant, catchers, table
 from tests.raft.harness_scenario import replay, scenario_files
 from tests.raft.harness_schedule import Schedule
 
-PAPER_TESTS = load_tests("test_paper.py")
-THESIS_TESTS = load_tests("test_thesis.py")
+PAPER_TESTS = load_tests("raft/test_paper.py")
+THESIS_TESTS = load_tests("raft/test_thesis.py")
 
 Function = Callable[..., Any]
 

@@ -7,7 +7,7 @@ import pytest
 from octopii.raft import quorum, state
 from tests.mutants.planting import MissingTarget, Mutant, catchers, fails, locate, planted
 from tests.mutants.raft import MUTANTS, families
-from tests.sampling import one_of_each_class
+from tests.support.sampling import one_of_each_class
 
 SUITE = families(0)
 

@@ -4,7 +4,7 @@ import pytest
 
 from tests.mutants.planting import Mutant, catchers, locate
 from tests.mutants.slow_networks import MUTANTS, families
-from tests.sampling import one_of_each_class
+from tests.support.sampling import one_of_each_class
 
 
 @pytest.mark.parametrize("mutant", one_of_each_class(MUTANTS), ids=lambda mutant: mutant.name)

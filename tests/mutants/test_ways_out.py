@@ -3,7 +3,7 @@
 import pytest
 
 from tests.mutants.ways_out import MUTANTS, first_failure
-from tests.sampling import one_of_each_class
+from tests.support.sampling import one_of_each_class
 
 
 @pytest.mark.parametrize("mutant", one_of_each_class(MUTANTS), ids=lambda mutant: mutant.name)

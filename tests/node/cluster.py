@@ -11,7 +11,7 @@ from octopii import CommandError, Config, OctopiiError, OctopiiNode, StateMachin
 from octopii.machines import KvStateMachine
 from octopii.testing.cluster import FAST_SETTINGS, LocalCluster, ReservedAddresses
 from octopii.version import CLUSTER_VERSION
-from tests.waiting import until, wait_until
+from tests.support.waiting import until, wait_until
 
 ELECTION_TIMEOUT: float = FAST_SETTINGS["election_timeout"]
 TIMEOUT = 20.0

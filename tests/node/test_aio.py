@@ -18,7 +18,7 @@ from octopii.node.workers import SyncThreads
 from octopii.replica.disk.storage import LogStore
 from octopii.walrus import Log, SyncTicket
 from tests.node.cluster import TIMEOUT, Cluster
-from tests.waiting import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
 

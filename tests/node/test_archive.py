@@ -10,7 +10,7 @@ from octopii.backup.stores import DirectoryStore
 from octopii.node import driver
 from tests.cli.processes import invoke
 from tests.cli.shop import MACHINE, Shop, config_for, state
-from tests.waiting import wait_long
+from tests.support.waiting import wait_long
 
 
 def stop_during_an_outage(tmp_path, failures):

@@ -24,7 +24,7 @@ from octopii.wire.entries import (
 )
 from tests.node.cluster import TIMEOUT
 from tests.node.internals import node_driver
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 def work(*items):

@@ -9,7 +9,7 @@ import pytest
 from octopii import ApplyFailed
 from octopii.machines import KvStateMachine
 from tests.node.cluster import TIMEOUT, running
-from tests.waiting import eventually, until
+from tests.support.waiting import eventually, until
 
 
 class Rude(KvStateMachine):

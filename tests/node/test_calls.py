@@ -33,7 +33,7 @@ from octopii.node import add_learner
 from octopii.state_machine import as_bytes
 from tests.node.cluster import TIMEOUT, Cluster, running, term_of
 from tests.node.gate import Gate
-from tests.waiting import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 

@@ -7,7 +7,7 @@ import pytest
 
 from octopii import CommandError
 from tests.node.cluster import TIMEOUT, Cluster, running
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 async def _writes_and_reads(directory: Path) -> None:

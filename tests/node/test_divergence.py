@@ -9,7 +9,7 @@ import pytest
 
 from octopii import Client, ShuttingDown, StateMachine, TypedStateMachine, command, query
 from tests.node.cluster import TIMEOUT, running
-from tests.waiting import eventually, until
+from tests.support.waiting import eventually, until
 
 
 class Dice(TypedStateMachine):

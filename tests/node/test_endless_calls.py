@@ -18,7 +18,7 @@ from octopii.http.application import missing_to_serve
 from octopii.node import apply_monitor, workers
 from octopii.testing.cluster import LocalCluster
 from tests.node.cluster import TIMEOUT
-from tests.waiting import until, wait_until
+from tests.support.waiting import until, wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -18,7 +18,7 @@ from octopii.wire.entries import Compact
 from tests.node.cluster import TIMEOUT, Cluster
 from tests.node.gate import Gate
 from tests.node.internals import node_driver
-from tests.waiting import until, wait_until
+from tests.support.waiting import until, wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -19,7 +19,7 @@ from octopii.sql import SqliteStateMachine, connect
 from tests.http.requests import request
 from tests.node.cluster import free_addresses
 from tests.support.processes import Server
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="memory is only measured on Linux")
 

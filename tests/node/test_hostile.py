@@ -21,7 +21,7 @@ from octopii.wire.requests import Consistency, Query, StatusRequest, encode_requ
 from tests.node.cluster import TIMEOUT, Cluster
 from tests.node.internals import accepted_connections
 from tests.support.linux import require_linux
-from tests.waiting import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 

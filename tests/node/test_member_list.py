@@ -16,7 +16,7 @@ from octopii.wire.peer_messages import MemberStatus
 from octopii.wire.peers import encode_peer_frames
 from tests.node.certificates import NOW
 from tests.node.cluster import TIMEOUT, Cluster, running
-from tests.waiting import until
+from tests.support.waiting import until
 
 PODS = [f"octopii-{ordinal}.octopii.ns.svc:5001" for ordinal in (0, 1, 10)]
 LOCAL = ["localhost:7001", "localhost:7002"]

@@ -13,7 +13,7 @@ from octopii import Client, ConfigError, NotApplied, OctopiiNode, OutcomeUnknown
 from octopii.cli.app import app
 from octopii.node import add_learner, promote_learner, remove_node
 from tests.node.cluster import TIMEOUT, Cluster, free_addresses, running
-from tests.waiting import eventually, until
+from tests.support.waiting import eventually, until
 
 pytestmark = pytest.mark.integration
 

@@ -19,7 +19,7 @@ from tests.node.authorities import CLIENT, MAPPING, NODES, ROOT, SERVER, TEAM, I
 from tests.node.cluster import TIMEOUT, Cluster, free_addresses, running
 from tests.node.internals import accepted_connections
 from tests.support.processes import WorkerProcess
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 def client_settings(directory: Path, holder: Issued) -> dict[str, Any]:

@@ -14,7 +14,7 @@ from octopii import CallTimeout, Client, NotApplied, OutcomeUnknown
 from octopii.client.core.limits import ClientLimits, ConnectionSettings
 from tests.node.cluster import TIMEOUT
 from tests.support.processes import ProcessCluster, retried, running_processes
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 WRITERS = 64
 BEFORE = 300

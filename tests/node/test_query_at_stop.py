@@ -9,7 +9,7 @@ import time
 from octopii import TypedStateMachine, query
 from octopii.testing.cluster import LocalCluster
 from tests.node.cluster import TIMEOUT
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 def test_a_query_that_a_stop_interrupts_is_no_error(tmp_path, caplog):

@@ -4,7 +4,7 @@ import asyncio
 
 from octopii.machines import KvStateMachine
 from octopii.node import peers
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 def test_a_dial_to_the_earlier_address_of_a_peer_ends_when_that_peer_connects(octopii_cluster, monkeypatch):

@@ -23,7 +23,7 @@ from octopii.machines import CounterStateMachine, KvStateMachine
 from octopii.wire.frames import FrameType, Preface, encode_frame, encode_preface
 from octopii.wire.handshake import ConnectionKind, Hello, encode_hello
 from tests.node.cluster import TIMEOUT, Cluster, running, term_of
-from tests.waiting import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 

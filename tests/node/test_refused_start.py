@@ -10,7 +10,7 @@ from octopii.program import description
 from octopii.replica.disk.storage import TOPIC_PREFIX
 from octopii.walrus import Log
 from tests.node.cluster import free_addresses
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 class Shop(TypedStateMachine, transactional=True):

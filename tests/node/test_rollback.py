@@ -9,7 +9,7 @@ from octopii.program import description
 from octopii.state_machine import SnapshotChunks
 from octopii.testing.cluster import FAST_SETTINGS
 from tests.cli.processes import invoke
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -13,7 +13,7 @@ from octopii.walrus import SyncTicket
 from tests.node.cluster import ELECTION_TIMEOUT, TIMEOUT, running, term_of
 from tests.node.slow_link import behind_links
 from tests.node.transfers import VALUE_BYTES, catch_up, write_large_values
-from tests.waiting import eventually, until
+from tests.support.waiting import eventually, until
 
 pytestmark = pytest.mark.integration
 

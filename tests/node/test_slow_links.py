@@ -15,7 +15,7 @@ from octopii.wire.handshake import Hello, client_handshake
 from tests.node.cluster import ELECTION_TIMEOUT, TIMEOUT, Cluster, running
 from tests.node.slow_link import SlowLink, behind_links
 from tests.support.linux import require_linux
-from tests.waiting import eventually, until, wait_until
+from tests.support.waiting import eventually, until, wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -15,7 +15,7 @@ from octopii.wire.peer_messages import SnapshotChunk
 from octopii.wire.peers import NodeMessage
 from tests.node.cluster import TIMEOUT, Cluster, running, term_of
 from tests.node.heartbeats import Heartbeats
-from tests.waiting import until
+from tests.support.waiting import until
 
 VALUE_BYTES = 64 << 10
 

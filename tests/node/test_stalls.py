@@ -14,7 +14,7 @@ from octopii.machines import KvStateMachine
 from tests.node.cluster import TIMEOUT, Cluster, running, term_of
 from tests.node.heartbeats import Heartbeats
 from tests.node.internals import node_driver
-from tests.waiting import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 

@@ -14,8 +14,8 @@ from octopii.machines import KvStateMachine
 from octopii.net.clock import boot_time
 from octopii.node.driver import LAST_SYNC_SECONDS
 from tests.node.cluster import free_addresses
-from tests.sampling import sample
-from tests.waiting import wait_until
+from tests.support.sampling import sample
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

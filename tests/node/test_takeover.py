@@ -33,7 +33,7 @@ from tests.releases.programs import PROGRAMS
 from tests.releases.stored import running, unpack_for_use
 from tests.sql.shop import Shop, Stock, ping
 from tests.support.mixed_releases import releases  # noqa: F401  (a fixture)
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -20,8 +20,8 @@ from tests.attacks.target import running_target
 from tests.node.certificates import NOW, Certificates
 from tests.node.cluster import TIMEOUT, Cluster, running
 from tests.node.internals import accepted_connections, node_driver
-from tests.sampling import representatives
-from tests.waiting import until
+from tests.support.sampling import representatives
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 

@@ -7,7 +7,7 @@ import pytest
 
 from octopii import Client, TypedStateMachine, VersionNotActive, command
 from tests.node.cluster import TIMEOUT, running
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.integration
 

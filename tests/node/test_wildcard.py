@@ -17,7 +17,7 @@ from octopii.own_entry import find_entry
 from octopii.testing.cluster import FAST_SETTINGS, TIMEOUT
 from tests.http.requests import request
 from tests.node.cluster import free_addresses
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 def test_a_new_member_finds_a_leader_that_announces_a_wildcard(tmp_path: Path) -> None:

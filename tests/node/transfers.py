@@ -10,7 +10,7 @@ import msgspec
 from octopii import OctopiiNode
 from tests.node.cluster import TIMEOUT, term_of
 from tests.node.slow_link import SlowCluster, behind_links
-from tests.waiting import until
+from tests.support.waiting import until
 
 VALUE_BYTES = 100_000
 IN_FLIGHT = 64

@@ -34,7 +34,7 @@ from octopii import (
     task,
 )
 from octopii.machines import CompositeStateMachine
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 DECADE = "3650d"
 FAR_AHEAD = datetime(2300, 1, 1, tzinfo=UTC)

@@ -12,7 +12,7 @@ from octopii.worker.attempts import LocalAttempt
 from tests.releases import programs_upgraded
 from tests.releases.meter import Meter
 from tests.releases.programs_1_2 import FAR_AHEAD, LEASE_SECONDS, read_jobs
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 async def endless() -> None:

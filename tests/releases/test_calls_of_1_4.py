@@ -10,8 +10,8 @@ from octopii.version import DIRECT_CALLS_VERSION
 from tests.releases.commits import ROOT, unpack_source
 from tests.releases.history import require_history
 from tests.releases.stored import running
+from tests.support.waiting import wait_until
 from tests.typed.kiosk import ONCE_REJECTED, Kiosk, SoldOut
-from tests.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -4,11 +4,11 @@ import re
 
 import pytest
 
-from tests.documents import ROOT
+from tests.checks.tidy import project_files
+from tests.manual.documents import ROOT
 from tests.releases.citations import DIRECTORIES, RECORD, find_citations, read_from_history
 from tests.releases.commits import COMMITS
 from tests.releases.history import require_history
-from tests.tidy import project_files
 
 RECORDED = RECORD.read_text(encoding="utf-8").splitlines()
 

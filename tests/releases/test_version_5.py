@@ -36,7 +36,7 @@ from tests.releases.stored import (
     unpack,
     whole_log,
 )
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 RELEASES = [release for release, version in CLUSTER_VERSIONS.items() if version >= 5]
 

@@ -18,7 +18,7 @@ from octopii.wire.peers import decode_raft_messages
 from octopii.wire.requests import decode_request
 from tests.replica.clusters import Cluster, Node
 from tests.replica.hostile_messages import STRANGER, assert_all_well, attacked_cluster, facts, of_raft, tell
-from tests.sampling import sample
+from tests.support.sampling import sample
 from tests.wire.fuzzing import rebuild
 from tests.wire.samples import PEER_MESSAGES, REQUESTS
 

@@ -15,8 +15,8 @@ from octopii.sim.nemesis.plan import Fault
 from octopii.sim.nemesis.profiles import SICK_KINDS
 from octopii.sim.world.node import SimulatedNode
 from octopii.wire.peer_messages import HEALTHY, Diagnosis, Fitness, Resource
-from tests.sampling import sample
 from tests.sim.specimens import Restocking, Stock
+from tests.support.sampling import sample
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ import pytest
 from octopii.errors import ApplyFailed, CommandError
 from octopii.sim import Operation, Query, Simulation, SimulationFailed, Workload
 from tests.replica.journal import Journal, Ledger
-from tests.sampling import sample
+from tests.support.sampling import sample
 
 KIB = 1024
 

@@ -18,7 +18,6 @@ from octopii.sim.nemesis.faults import KINDS
 from octopii.sim.nemesis.plan import create_plan
 from octopii.sim.nemesis.profiles import SICK_KINDS
 from octopii.state_machine import StateMachine
-from tests.sampling import representatives, sample
 from tests.sim.specimens import (
     Counting,
     Fickle,
@@ -31,6 +30,7 @@ from tests.sim.specimens import (
     Stock,
     Transfers,
 )
+from tests.support.sampling import representatives, sample
 
 SECONDS = 4.0
 """Simulated time with faults in the runs of each profile; `make sim` runs longer ones, and a thousand of them."""

@@ -4,8 +4,8 @@ from itertools import product
 
 import pytest
 
-from tests.sampling import sample
 from tests.sim.witnesses import WitnessedSimulation
+from tests.support.sampling import sample
 
 PROFILES = ("network", "crashes", "membership", "scaling", "rollouts", "chaos")
 RUNS = list(product(PROFILES, (3, 5), range(4)))

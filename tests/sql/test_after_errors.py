@@ -17,7 +17,7 @@ from octopii.sql.client import sender
 from tests.sql.careless_programs import ENDS_TRANSACTION, INSERT, call_async, call_blocking
 from tests.sql.faulty_calls import Fault, faults  # noqa: F401
 from tests.sql.locking_connections import cluster, connect, rows  # noqa: F401
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 # ruff: noqa: F811  (the fixtures)
 

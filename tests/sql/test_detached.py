@@ -10,7 +10,7 @@ from sqlalchemy.util import greenlet_spawn
 
 from octopii import sql, task
 from octopii.testing.cluster import LocalCluster
-from tests.waiting import until
+from tests.support.waiting import until
 
 ENGINES = [
     ("octopii://{}", False),

@@ -18,7 +18,7 @@ from sqlalchemy.util import greenlet_spawn
 
 from octopii import sql, task
 from octopii.testing.cluster import LocalCluster
-from tests.documents import ROOT
+from tests.manual.documents import ROOT
 
 pytestmark = pytest.mark.filterwarnings("error::RuntimeWarning")
 

@@ -17,7 +17,7 @@ from octopii.sql.client.turn import Turn
 from tests.node.cluster import TIMEOUT
 from tests.node.internals import node_driver
 from tests.sql.locking_connections import increment, queue
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -31,7 +31,7 @@ from octopii.testing.cluster import LocalCluster
 from tests.cli.processes import invoke
 from tests.sql.locking_connections import cluster, connect, increment, queue, rows
 from tests.sql.long_queries import numbers
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 __all__ = ["cluster", "connect"]  # fixtures
 

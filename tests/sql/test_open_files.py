@@ -13,12 +13,12 @@ import pytest
 from octopii import sql
 from octopii.sql.engine import quick, reads, vfs
 from octopii.testing.cluster import LocalCluster
+from tests.checks.tidy import ROOT
 from tests.sql.long_queries import numbers
 from tests.sql.member import Member
 from tests.support.descriptors import descriptor_targets
 from tests.support.linux import require_linux
-from tests.tidy import ROOT
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 def open_files(directory):

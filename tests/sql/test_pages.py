@@ -29,7 +29,7 @@ from octopii.sql.messages import (
     encode,
 )
 from tests.sql.member import SEED, Member
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 FILL = "WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT {}) INSERT INTO t SELECT i, {} FROM n"
 TABLE = "CREATE TABLE t (id INTEGER PRIMARY KEY, body)", FILL.format(1000, "'row ' || i")

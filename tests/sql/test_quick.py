@@ -29,7 +29,7 @@ from octopii.testing.cluster import LocalCluster
 from octopii.wire.access import ClientRole
 from octopii.wire.requests import Consistency, StoreQuery
 from tests.sql.member import SEED, Member
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 SCHEMA = (
     "CREATE TABLE item (id INTEGER PRIMARY KEY, name varchar(10), key char(32) CHECK (json_valid(key) OR key IS NULL))",

@@ -13,8 +13,8 @@ from sqlalchemy import StaticPool, create_engine, exc
 
 from octopii import sql
 from octopii.testing.cluster import LocalCluster
-from tests.documents import blocks
-from tests.waiting import wait_until
+from tests.manual.documents import blocks
+from tests.support.waiting import wait_until
 
 LEGACY = -1
 INSERT = "INSERT INTO payment VALUES (1)"

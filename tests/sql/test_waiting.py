@@ -17,7 +17,7 @@ from tests.node.cluster import TIMEOUT
 from tests.node.internals import node_driver
 from tests.sql.locking_connections import cluster, connect, increment, long_waits, parked, queue
 from tests.sql.long_queries import ENDLESS
-from tests.waiting import until, wait_until
+from tests.support.waiting import until, wait_until
 
 __all__ = ["cluster", "connect", "long_waits"]  # fixtures
 

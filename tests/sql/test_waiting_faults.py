@@ -8,7 +8,7 @@ import pytest
 from octopii import sql
 from tests.integration.rollouts import Rollout, wait_for
 from tests.sql.locking_connections import contending, increment, long_waits, parked
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 __all__ = ["long_waits"]  # a fixture
 

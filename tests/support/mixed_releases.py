@@ -13,7 +13,7 @@ from tests.cli.processes import invoke
 from tests.releases.commits import COMMITS, unpack_source
 from tests.releases.history import require_history
 from tests.support.processes import Servers
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 PROGRAM = """
 from octopii import TypedStateMachine, command

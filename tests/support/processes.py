@@ -19,8 +19,8 @@ from typing import Any
 from octopii import BlockingClient, Client, NotApplied, OutcomeUnknown
 from octopii.testing.cluster import FAST_SETTINGS
 from tests.node.cluster import TIMEOUT, free_addresses
-from tests.readiness import NodeProcess, has_crashed_unnoticed, wait_until_ready
-from tests.waiting import SlowStart, eventually, wait_until
+from tests.support.readiness import NodeProcess, has_crashed_unnoticed, wait_until_ready
+from tests.support.waiting import SlowStart, eventually, wait_until
 
 OCTOPII = Path(sys.executable).with_name("octopii")
 

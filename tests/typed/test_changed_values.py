@@ -21,7 +21,7 @@ from octopii import ApplyFailed, CommandError, TypedStateMachine, command, query
 from octopii.machines.composite import CompositeStateMachine
 from octopii.state_machine import ClockDriver, SnapshotChunks
 from octopii.testing.scratch import TemporaryDirectories
-from tests.tracing import calls_of
+from tests.support.tracing import calls_of
 from tests.typed.record_classes import Colour, Part, Size
 
 T = TypeVar("T")

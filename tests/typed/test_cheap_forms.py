@@ -12,7 +12,7 @@ import pytest
 
 from bench.typed_state import Case, Job
 from octopii import CommandError
-from tests.tidy import ROOT
+from tests.checks.tidy import ROOT
 
 LIST = list[Job], "[Job(n) for n in range(size)]"
 DICT = dict[int, Job], "{n: Job(n) for n in range(size)}"

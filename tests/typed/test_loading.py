@@ -10,7 +10,7 @@ import pytest
 from octopii.typed.encoding import records, stored_types
 from octopii.typed.machine import field_hashes
 from octopii.typed.tracking import adoption
-from tests.sampling import sample
+from tests.support.sampling import sample
 from tests.typed.edits import written
 from tests.typed.generated_types import Generator, describe, typed_class
 

@@ -20,7 +20,7 @@ from octopii.typed import TypedStateMachine, command, query, snapshot
 from octopii.typed.fields import views
 from octopii.typed.tracking import commit, dicts, frozen, nodes, pending, sets
 from octopii.typed.tracking.nodes import RECORDS, StateIsReadOnly, children
-from tests.sampling import sample
+from tests.support.sampling import sample
 from tests.typed import programs
 from tests.typed.programs import FIELDS, Program, contents, describe
 

@@ -12,7 +12,7 @@ from octopii.state_machine import SnapshotChunks
 from octopii.typed.calls import arguments
 from octopii.typed.fields import values
 from octopii.typed.tracking import commit
-from tests.sampling import sample
+from tests.support.sampling import sample
 from tests.typed.record_classes import POST_INITS, Family, Size, describe, random_write, write
 
 SHAPES = [

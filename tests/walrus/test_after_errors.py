@@ -18,7 +18,7 @@ import pytest
 from octopii.errors import LogClosed, LogPoisoned
 from octopii.sim.filesystem import MemoryFileSystem, survive_all, survive_none
 from octopii.walrus import AsyncWalrus, AtLeastOnce, Milliseconds, NoFsync, StrictlyAtOnce, SyncEach, Walrus
-from tests.waiting import until, wait_until
+from tests.support.waiting import until, wait_until
 from tests.walrus.careless_program import CarelessProgram
 
 

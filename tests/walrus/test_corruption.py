@@ -12,7 +12,7 @@ import pytest
 
 from octopii.errors import WalrusError
 from octopii.sim.filesystem import MemoryFileSystem, survive_all
-from tests.sampling import sample
+from tests.support.sampling import sample
 from tests.walrus.crashing import DIRECTORY, SMALL_BLOCK_BYTES, CoreLog, play
 from tests.walrus.model import Append, Batch, Commit, Delete, Model, Replace, Seen, Step, Trim, Truncate, absent
 from tests.walrus.oracle_reader import Oracle

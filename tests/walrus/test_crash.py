@@ -25,7 +25,7 @@ from octopii.sim.filesystem import (
     survive_randomly,
 )
 from octopii.walrus.filesystem import SECTOR_BYTES
-from tests.sampling import sample
+from tests.support.sampling import sample
 from tests.walrus.crashing import (
     DIRECTORY,
     SMALL_BLOCK_BYTES,

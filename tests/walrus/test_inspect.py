@@ -9,7 +9,7 @@ from octopii.errors import CorruptLogError, OffsetTrimmedError, UnknownFormatErr
 from octopii.sim.filesystem import MemoryFileSystem
 from octopii.walrus import Log, NoFsync, Walrus
 from octopii.walrus.inspect import ReadOnlyLog
-from tests.sampling import sample
+from tests.support.sampling import sample
 
 BLOCK_BYTES = 1024
 TOPICS = ("a", "b", "c")

@@ -9,7 +9,7 @@ import pytest
 from octopii.errors import LogFull
 from octopii.sim.filesystem import MemoryFileSystem, survive_all, survive_none
 from octopii.walrus import AtLeastOnce, StrictlyAtOnce, TopicStats, Walrus
-from tests.documents import blocks
+from tests.manual.documents import blocks
 
 
 def open_log(disk, consistency):

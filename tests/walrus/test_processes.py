@@ -8,7 +8,7 @@ import pytest
 
 from octopii.errors import LogPoisoned
 from octopii.walrus import NoFsync, Walrus
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -5,7 +5,7 @@ import threading
 import pytest
 
 from octopii.walrus import Walrus
-from tests.documents import blocks
+from tests.manual.documents import blocks
 
 ENTRIES = [bytes(2000)] * 100
 """They fill several batches."""

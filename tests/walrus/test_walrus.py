@@ -8,7 +8,7 @@ import pytest
 from octopii.errors import CorruptLogError, LogClosed, LogPoisoned
 from octopii.sim.filesystem import DiskOperation, MemoryFileSystem, survive_none
 from octopii.walrus import FsyncSchedule, Log, Milliseconds, NoFsync, SyncEach, Walrus
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 DIRECTORY = "/log"
 

@@ -19,7 +19,7 @@ from octopii.jobs import hooks
 from octopii.jobs.messages import MAX_CRASHES
 from octopii.testing import run_jobs
 from octopii.worker.outcomes import outcome_from_crash
-from tests.documents import blocks
+from tests.manual.documents import blocks
 from tests.worker.single_attempt import attempt, claimed
 
 USER = contextvars.ContextVar("user", default="nobody")

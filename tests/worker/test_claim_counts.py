@@ -8,7 +8,7 @@ from octopii import Worker, task
 from octopii.jobs.messages import Claimed, Work
 from octopii.worker.claims import Claims
 from tests.jobs.tables import Table, done, take, work
-from tests.tracing import lines_of
+from tests.support.tracing import lines_of
 
 
 @task

@@ -19,7 +19,7 @@ from octopii.testing import run_jobs
 from octopii.worker import newer_jobs
 from octopii.worker.newer_jobs import MAX_ROLLOUT_POSTPONEMENTS, MAX_ROLLOUT_SECONDS, NewerJobs
 from tests.jobs.tables import Table
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 def struct(fields, **options):

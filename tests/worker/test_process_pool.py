@@ -12,7 +12,7 @@ from octopii import task
 from octopii.worker import processes
 from octopii.worker.child_messages import Ready, encode_message
 from octopii.worker.processes import MAX_FAILED_STARTS, ProcessPool
-from tests.waiting import until
+from tests.support.waiting import until
 from tests.worker.single_attempt import claimed
 
 pytestmark = pytest.mark.integration

@@ -13,7 +13,7 @@ from octopii.store.messages import encode
 from octopii.wire.requests import Done, JobsReply
 from octopii.worker.claims import BUSY_SECONDS, FULL_SECONDS, RENEW_SECONDS, Claims
 from tests.jobs.tables import Table, add, take
-from tests.waiting import until
+from tests.support.waiting import until
 from tests.worker.idle_worker import Pair
 
 

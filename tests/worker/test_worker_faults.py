@@ -18,7 +18,7 @@ from octopii.jobs.messages import MAX_PAYLOAD_BYTES, Claimed, ClaimedJob, Outcom
 from octopii.worker import worker as worker_module
 from octopii.worker.claims import Claims
 from octopii.worker.stalls import StallWatcher
-from tests.waiting import until, wait_until
+from tests.support.waiting import until, wait_until
 
 pytestmark = pytest.mark.integration
 

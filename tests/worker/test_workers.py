@@ -32,7 +32,7 @@ from octopii import (
 )
 from octopii.testing import enqueued_jobs, run_jobs
 from tests.support.short_leases import FAST, TTL
-from tests.waiting import until, wait_until
+from tests.support.waiting import until, wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -15,7 +15,7 @@ from tests.chaos.deploys.hosts import MAX_COMMAND_BYTES
 from tests.chaos.deploys.shop import Orders, receipt
 from tests.chaos.nemesis import RECOVERY_SECONDS, NotRecovered
 from tests.chaos.store_clients import TTL
-from tests.waiting import until
+from tests.support.waiting import until
 
 PAUSE_SECONDS = 0.15
 """Average time between two writes of a customer."""

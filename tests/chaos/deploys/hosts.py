@@ -11,7 +11,7 @@ from tests.chaos.cluster import SETTINGS
 from tests.chaos.deploys import shop
 from tests.chaos.nemesis import RECOVERY_SECONDS, info_of
 from tests.support.processes import ProcessCluster, Server, toml
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 MAX_COMMAND_BYTES = 16 << 10
 """Small, so that a transaction of a few times this size sends its statements ahead."""

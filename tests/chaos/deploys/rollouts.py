@@ -15,7 +15,7 @@ from typing import Any
 
 from tests.chaos.deploys.hosts import Hosts, Release
 from tests.chaos.nemesis import NotRecovered
-from tests.waiting import until
+from tests.support.waiting import until
 
 ROLLOUT_SECONDS = 120.0
 """Seconds within which a rollout must end: a dozen restarts on a busy host."""

@@ -32,7 +32,7 @@ from tests.chaos.nemesis import RECOVERY_SECONDS
 from tests.chaos.run import show_logs
 from tests.chaos.store_clients import TTL, StoreClients
 from tests.support.processes import WorkerProcess
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 MIN_ROUNDS = 2
 """Even the shortest run deploys and rolls back."""

@@ -20,7 +20,7 @@ from tests.chaos.nemesis import RECOVERY_SECONDS
 from tests.sql.tables import depot
 from tests.sql.tables.deliveries import Deliveries, check_contents, job_keys
 from tests.sql.tables.depot import Depot
-from tests.waiting import eventually, until
+from tests.support.waiting import eventually, until
 
 CALLERS = 4
 

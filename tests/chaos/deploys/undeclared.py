@@ -27,7 +27,7 @@ from tests.chaos.run import show_logs
 from tests.sim.undeclared import ledger
 from tests.sim.undeclared.ledger import Ledger, first_repriced
 from tests.sim.undeclared.run import REMEDIES
-from tests.waiting import eventually, until
+from tests.support.waiting import eventually, until
 
 FAULTS = ("kill at the answer", "stop at the answer", "kill after the halt")
 

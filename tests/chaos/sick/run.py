@@ -23,7 +23,7 @@ from tests.chaos.run import run_cluster
 from tests.chaos.sick.cluster import SICKNESSES, SickCluster
 from tests.chaos.sick.costs import CALL_SECONDS, SETTLE_SECONDS, Cost
 from tests.chaos.sick.network import NamedNetwork
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 LARGE_VALUE_BYTES = 3000
 """More than one packet."""

@@ -18,7 +18,7 @@ from tests.chaos.sick.delays import Delay, NoEffect
 from tests.chaos.sick.network import NameServer
 from tests.chaos.sick.processes import starved
 from tests.chaos.sick.run import SickReport
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 def test_a_fault_that_reaches_nothing_is_an_error(tmp_path):

@@ -10,7 +10,7 @@ from octopii import BlockingClient
 from octopii.client import client as client_module
 from octopii.client.api import closing
 from tests.support.short_leases import FAST
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 @pytest.mark.parametrize("has_returned", [False, True])

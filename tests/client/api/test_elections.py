@@ -13,7 +13,7 @@ import pytest
 from octopii import BlockingClient, LeadershipLost, LockNotHeld, ShuttingDown
 from octopii.client.api import elections
 from tests.support.short_leases import FAST, TTL
-from tests.waiting import until, wait_until
+from tests.support.waiting import until, wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -16,7 +16,7 @@ from octopii.client.api.leases import LeaseHandle
 from octopii.client.core.protocol import ClientProtocol
 from octopii.net.clock import boot_time
 from octopii.sql.client import turn
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 TTL = 3600.0
 """No lease runs out during a test."""

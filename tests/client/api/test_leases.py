@@ -10,7 +10,7 @@ from octopii import BlockingClient, LeaseEnded, Overloaded, ShuttingDown, TtlToo
 from octopii.client.core import lease_keeper
 from octopii.machines import CounterStateMachine
 from octopii.testing.cluster import LocalCluster
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

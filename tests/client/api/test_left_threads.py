@@ -7,7 +7,7 @@ import pytest
 
 from octopii.client.api import elections
 from tests.support.short_leases import FAST
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 async def in_gather(work):

@@ -17,7 +17,7 @@ from octopii.client.api.calls import Operation
 from octopii.testing.cluster import ReservedAddresses
 from octopii.wire.requests import ReadIndex
 from tests.support.short_leases import FAST, TTL
-from tests.waiting import until, wait_until
+from tests.support.waiting import until, wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -15,7 +15,7 @@ from octopii.client.api.locks import default_holder
 from octopii.machines import CounterStateMachine
 from octopii.testing.cluster import LocalCluster
 from tests.support.short_leases import FAST, TTL
-from tests.waiting import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 

@@ -12,8 +12,8 @@ import pytest
 from octopii.client.api import operations
 from octopii.net.clock import boot_time
 from octopii.replica.calls import observed_queries
-from tests.counts import SteppedCluster
-from tests.stepping import Scheduler
+from tests.costs.counts import SteppedCluster
+from tests.costs.stepping import Scheduler
 
 STEPS = 10
 

@@ -12,7 +12,7 @@ from octopii.machines import KvStateMachine
 from octopii.net.clock import boot_time
 from octopii.store.messages import Change, WatchedChanges
 from octopii.testing.cluster import LocalCluster
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 @pytest.mark.timeout(20)

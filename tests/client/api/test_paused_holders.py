@@ -14,7 +14,7 @@ import pytest
 from octopii.machines import CounterStateMachine
 from octopii.testing.cluster import LocalCluster
 from tests.client.api import lock_holder
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from tests.support.short_leases import FAST, TTL
-from tests.waiting import until, wait_until
+from tests.support.waiting import until, wait_until
 
 
 def test_a_shared_key_outlasts_the_instance_that_put_it_last(octopii_cluster, caplog):

@@ -15,7 +15,7 @@ from octopii.store.messages import MAX_VALUE_BYTES, Change
 from octopii.store.store import StoreLimits
 from octopii.testing.cluster import LocalCluster
 from octopii.wire.subscriptions import WINDOW_BYTES
-from tests.waiting import until, wait_until
+from tests.support.waiting import until, wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -11,7 +11,7 @@ from octopii.errors import (
     OutcomeUnknown,
 )
 from tests.client.model_cluster import Faults, ModelCluster, cluster
-from tests.sampling import representatives
+from tests.support.sampling import representatives
 
 CALLS = 60
 

@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from tests.integration.software import require
 from tests.node.cluster import free_addresses
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 CHART = Path(__file__).resolve().parents[3] / "deploy/helm"
 

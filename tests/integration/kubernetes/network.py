@@ -18,7 +18,7 @@ from typing import Any
 
 from tests.integration.kubernetes.control_plane import NAMESPACE, POLL_SECONDS
 from tests.integration.software import require
-from tests.waiting import wait_for_input
+from tests.support.waiting import wait_for_input
 
 GATEWAY = "10.244.0.1"
 DOMAIN = f"{NAMESPACE}.svc.cluster.local"

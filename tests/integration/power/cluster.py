@@ -11,14 +11,14 @@ from pathlib import Path
 
 from octopii import BlockingClient, NotApplied, OutcomeUnknown, sql
 from tests.chaos.disks import LoopVolume
+from tests.checks.tidy import ROOT
 from tests.integration.power import ledger
 from tests.integration.power.cuts import cut_power
 from tests.integration.power.tracing import Trace
 from tests.node.cluster import free_addresses
-from tests.readiness import wait_until_ready
 from tests.support.processes import TIMEOUT_SECONDS, Server, close_all
-from tests.tidy import ROOT
-from tests.waiting import wait_long
+from tests.support.readiness import wait_until_ready
+from tests.support.waiting import wait_long
 
 CALL_SECONDS = 2.0
 """Timeout of a call that may fail. It is short, because the test waits for the calls that a cut has interrupted."""

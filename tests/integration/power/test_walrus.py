@@ -6,11 +6,11 @@ import subprocess
 import pytest
 
 from octopii.walrus import Walrus
+from tests.checks.tidy import ROOT
 from tests.integration.power import writer
 from tests.integration.power.cuts import cut_power
 from tests.integration.power.tracing import Trace
-from tests.tidy import ROOT
-from tests.waiting import wait_long
+from tests.support.waiting import wait_long
 
 pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("mounts"), pytest.mark.timeout(600)]
 

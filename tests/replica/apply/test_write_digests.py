@@ -11,9 +11,9 @@ from octopii.machines import IncrementalStateMachine
 from octopii.replica.integrity.suspects import MAX_READ_BYTES
 from octopii.typed import TypedStateMachine, command
 from octopii.wire.entries import MAX_BASELINES, MAX_COMPARED_FIELDS, MAX_SUSPECT_COMMANDS
-from tests.probe import Probe, call
 from tests.replica.calls.activation import WRAPPERS
 from tests.replica.deploys import deploy, halted, result, running, take_snapshots, warnings
+from tests.support.probe import Probe, call
 
 ODD = partial(Probe, local="odd")
 ALL_DIFFERENT = [partial(Probe, local=local) for local in "abc"]

@@ -6,7 +6,7 @@ import pytest
 
 from tests.replica.clusters import Cluster
 from tests.replica.slow_clusters import LIMITS, slow_cluster
-from tests.sampling import sample
+from tests.support.sampling import sample
 
 CALL_SECONDS = 0.02
 """Seconds between two calls of a client, which does not wait for results."""

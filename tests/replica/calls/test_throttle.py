@@ -10,7 +10,7 @@ from octopii.store.messages import EndLeases, GetKey, encode
 from octopii.wire.entries import CommandBatch
 from octopii.wire.requests import Consistency, PauseRequest, Propose, ProposeReply, TransferLeader
 from tests.replica.calls.loaded_clusters import CAPACITY, CHEAP, COST, TIMEOUT, LoadedCluster, failures, seconds
-from tests.sampling import sample
+from tests.support.sampling import sample
 
 pytestmark = pytest.mark.integration
 

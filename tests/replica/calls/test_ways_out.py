@@ -5,7 +5,7 @@ import pytest
 from octopii.wire.requests import Consistency
 from tests.replica.calls import ways_out as ways
 from tests.replica.calls.ways_out import RIGHT, WRONG, Shop
-from tests.sampling import representatives
+from tests.support.sampling import representatives
 
 COMMANDS = [ways.command, ways.repeated_command]
 READS = [

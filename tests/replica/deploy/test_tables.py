@@ -13,9 +13,9 @@ from tests.replica.deploy.depots import DepotRollout, depot
 from tests.replica.deploy.precopies import MOMENTS, Rollout, deployed, prolong_catching_up
 from tests.replica.deploy.rollouts import active, states
 from tests.replica.deploys import add_learner, deploy, halted, result, running, take_snapshots
-from tests.sampling import sample
 from tests.sql.tables.deliveries import check_contents, contents_of
 from tests.sql.tables.depot import NEW_COLUMN, TABLES, Depot
+from tests.support.sampling import sample
 
 pytestmark = pytest.mark.integration
 

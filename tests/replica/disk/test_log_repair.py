@@ -12,9 +12,9 @@ from octopii.sim.filesystem import survive_all, survive_none
 from octopii.sim.world.disk import arm_fault
 from octopii.walrus.inspect import ReadOnlyLog
 from octopii.wire.requests import ForceSnapshot
-from tests.corruption import KINDS, choose_place
 from tests.replica.clusters import Cluster, Node
 from tests.replica.disk.faults import corrupt
+from tests.support.corruption import KINDS, choose_place
 
 
 @pytest.mark.slow

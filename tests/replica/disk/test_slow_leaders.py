@@ -7,7 +7,7 @@ import pytest
 from octopii import Milliseconds, NoFsync, SyncEach
 from octopii.sim.checks.backups import request_backup
 from tests.replica.slow_clusters import LIMITS, slow_cluster
-from tests.sampling import sample
+from tests.support.sampling import sample
 
 
 def idle_leader(cluster):

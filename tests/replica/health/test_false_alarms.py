@@ -12,7 +12,7 @@ from octopii.wire.requests import Consistency, Query
 from tests.replica.clusters import Node
 from tests.replica.health.busy_clusters import LIMITS, BusyCluster, is_ready, move_away, starve
 from tests.replica.slow_clusters import slow_cluster
-from tests.sampling import sample
+from tests.support.sampling import sample
 
 pytestmark = pytest.mark.slow
 

@@ -14,7 +14,6 @@ from octopii.version import CLUSTER_VERSION
 from octopii.wire import requests
 from octopii.wire.entries import Compact, CompareDigests, Receipt
 from octopii.wire.requests import Consistency
-from tests.probe import Probe, call
 from tests.replica.deploy.marks import Marks
 from tests.replica.deploys import halted, result, running
 from tests.replica.integrity.prices import (
@@ -29,6 +28,7 @@ from tests.replica.integrity.prices import (
     start,
     started,
 )
+from tests.support.probe import Probe, call
 
 STRICT = pytest.mark.parametrize("checks", ["receipts", "verdicts"])
 

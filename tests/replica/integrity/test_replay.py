@@ -17,7 +17,7 @@ from tests.replica.deploys import (
     warnings,
 )
 from tests.replica.integrity.banks import CALLS, HARMFUL, HARMLESS, OLD, WITHDRAW, balances, bank, started
-from tests.sampling import representatives
+from tests.support.sampling import representatives
 
 
 def kill_all(cluster, *, after=0.0):

@@ -9,11 +9,11 @@ from octopii.raft import EntryKind
 from octopii.replica.apply import write_digests
 from octopii.sim.world.node import Release
 from octopii.wire.entries import AwaitVerdict, CompareDigests, LeaderVerdict, decode_entry
-from tests.probe import Probe, call
 from tests.replica.clusters import Cluster
 from tests.replica.deploys import deploy, halted, result, running, take_snapshots, warnings
 from tests.replica.integrity.banks import HARMFUL, HARMLESS, OLD, WITHDRAW, balances
 from tests.replica.journal import Digested
+from tests.support.probe import Probe, call
 
 STRICT = HARMFUL["check"]
 ODD = partial(Probe, local="odd")

@@ -18,7 +18,7 @@ from octopii.wire.entries import ReplicatedTime
 from octopii.wire.requests import Done
 from tests.replica.clusters import KIB, Cluster, Node
 from tests.replica.journal import Journal, Ledger
-from tests.sampling import representatives
+from tests.support.sampling import representatives
 
 
 def big_machine(ledger: Ledger) -> Journal:

@@ -8,8 +8,8 @@ from octopii.sim import Simulation, SimulationFailed
 from octopii.sim.simulation import SimulationRun
 from tests.mutants.deploys import MUTANTS
 from tests.mutants.planting import planted
-from tests.sampling import sample
 from tests.sim.specimens import Restocking, Stock
+from tests.support.sampling import sample
 
 SEEDS = 100
 """The searches end at the first seed that fits. One in ten does, whatever the random schedule is."""

@@ -5,8 +5,8 @@ import pytest
 from octopii.sim import SimulationFailed
 from tests.mutants import deploys
 from tests.mutants.planting import Mutant, planted
-from tests.sampling import sample
 from tests.sim.sql_programs import run_sql
+from tests.support.sampling import sample
 
 SEEDS = 40
 SHORT = {"members": 3, "seconds": 8}

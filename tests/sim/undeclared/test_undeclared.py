@@ -3,8 +3,8 @@
 import pytest
 
 from octopii.replica.archiving import uploader
-from tests.sampling import sample
 from tests.sim.undeclared.run import REMEDIES, ArchivedChanges, UndeclaredChanges
+from tests.support.sampling import sample
 
 
 @pytest.mark.slow

@@ -13,10 +13,10 @@ import pytest
 
 from tests.releases.commits import ROOT, unpack_source
 from tests.releases.history import require_history
-from tests.sampling import representatives
 from tests.sql.differential.comparison import Comparison, lower_limits
 from tests.sql.differential.members import replay
 from tests.sql.differential.workloads import SHORT_FUNCTIONS, TOPICS, calls
+from tests.support.sampling import representatives
 
 
 @pytest.fixture(autouse=True)

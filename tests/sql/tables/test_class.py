@@ -15,7 +15,7 @@ from octopii.machines import CompositeStateMachine
 from octopii.state_machine import ClockDriver, SnapshotChunks
 from octopii.testing import ManualClock, NotDeterministic, check_determinism, migrate_state
 from octopii.typed.parts import TABLES, dump_rows, fields_and_tables
-from tests.documents import blocks
+from tests.manual.documents import blocks
 from tests.sql.member import Member
 from tests.sql.tables.ledger import Ledger, filled, saved, variant
 

@@ -12,8 +12,8 @@ from octopii.cli.sql.backup import save_database
 from octopii.machines import CompositeStateMachine, IncrementalStateMachine, InstrumentedStateMachine, KvStateMachine
 from tests.cli.processes import invoke
 from tests.node.cluster import free_addresses
-from tests.sampling import sample
 from tests.sql.tables.ledger import Ledger
+from tests.support.sampling import sample
 
 
 @pytest.fixture

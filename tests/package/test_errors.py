@@ -34,8 +34,8 @@ from octopii.sql.client.channel import Channel
 from octopii.sql.exceptions import error_from_call
 from octopii.wire.failures import error_from_failure, failure_from_error
 from octopii.worker import scheduler, worker
-from tests.documents import ROOT
-from tests.waiting import wait_until
+from tests.manual.documents import ROOT
+from tests.support.waiting import wait_until
 
 PUBLIC = {
     name: kind for name, kind in vars(errors).items() if isinstance(kind, type) and issubclass(kind, OctopiiError)

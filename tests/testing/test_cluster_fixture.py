@@ -13,7 +13,7 @@ import pytest
 from octopii import CallTimeout, NotApplied, OctopiiError, TooLarge, TypedStateMachine, command
 from octopii.machines import KvStateMachine
 from octopii.testing.cluster import LocalCluster
-from tests.documents import blocks
+from tests.manual.documents import blocks
 from tests.node.cluster import free_addresses
 
 pytestmark = pytest.mark.integration

@@ -1,6 +1,6 @@
 """Tries the files in dist/ and the git URL of HEAD as a user would, for `make dist`.
 
-    python -m tests.installed_wheel PYTHON...
+    python -m tests.checks.installed_wheel PYTHON...
 
 Each installation has a new environment and a working directory outside the checkout.
 """
@@ -15,8 +15,8 @@ import tempfile
 import zipfile
 from pathlib import Path
 
-from tests.documents import ROOT, blocks
 from tests.integration.page_scripts import run_script, script_from_page, script_line
+from tests.manual.documents import ROOT, blocks
 
 (EXTRAS,) = re.findall(r"pip install '\.(\[.+\])'", "".join(blocks("README.md", "sh")))
 

@@ -1,8 +1,8 @@
 """Every fenced block of every Markdown page has a test, or a reason why it cannot run.
 
-python        `tests/test_docs.py` runs it as a program
-py            `tests/test_manual_pages.py` runs it, if its page is in `IN_ONE_PROCESS`
-sh            `tests/integration/test_shell_blocks.py` runs it, except for `NOT_RUN` in `tests/documents.py`
+python        `tests/manual/test_docs.py` runs it as a program
+py            `tests/manual/test_manual_pages.py` runs it, if its page is in `IN_ONE_PROCESS`
+sh            `tests/integration/test_shell_blocks.py` runs it, except for `NOT_RUN` in `tests/manual/documents.py`
 {directive}   `make docs` runs it
 all others    need a row in `TESTED_BY`
 """
@@ -17,7 +17,17 @@ import pytest
 
 from octopii import Config
 from tests.chaos.__main__ import arguments as chaos_arguments
-from tests.documents import BLOCKS, IN_ONE_PROCESS, NOT_RUN, ROOT, Block, blocks, can_run, parse_blocks, runs_in_a_shell
+from tests.manual.documents import (
+    BLOCKS,
+    IN_ONE_PROCESS,
+    NOT_RUN,
+    ROOT,
+    Block,
+    blocks,
+    can_run,
+    parse_blocks,
+    runs_in_a_shell,
+)
 
 TESTED_BY = {
     "ARCHITECTURE.md": {

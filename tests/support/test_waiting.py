@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from octopii import OutcomeUnknown
-from tests.waiting import eventually, until, wait_until
+from tests.support.waiting import eventually, until, wait_until
 
 
 def until_on_a_loop(*arguments, **options):

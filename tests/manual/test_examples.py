@@ -19,10 +19,10 @@ from octopii import BlockingNode, Config, sql
 from octopii.testing import check_determinism
 from octopii.testing.cluster import LocalCluster
 from tests.cli.processes import invoke, octopii
-from tests.documents import BLOCKS, ROOT, blocks
+from tests.manual.documents import BLOCKS, ROOT, blocks
 from tests.node.cluster import to_free_ports
-from tests.sampling import representatives
 from tests.support.processes import OCTOPII, TIMEOUT_SECONDS, Server, close_all
+from tests.support.sampling import representatives
 
 pytestmark = pytest.mark.integration
 

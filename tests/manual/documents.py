@@ -4,7 +4,7 @@ import re
 from dataclasses import dataclass
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 DOCUMENTS = sorted(
     page
     for directory in ("", "bench/", ".github/**/", "deploy/**/", "docs/**/", "examples/**/", "src/**/", "tests/**/")
@@ -21,12 +21,12 @@ NOT_RUN = {
     r"octopii dev .* flask ": "it needs the page's application; tests/cli/test_dev.py runs both",
     r"systemctl ": "it needs systemd; the tests of operations.md start and stop the unit's process instead",
 }
-"""How such a command begins, and the reason. `tests/test_code_blocks.py` checks what can be checked."""
+"""How such a command begins, and the reason. `tests/manual/test_code_blocks.py` checks what can be checked."""
 
 IN_ONE_PROCESS = tuple(
     f"docs/{name}.md" for name in ("jobs", "jobs-reference", "workers", "keys", "coordination", "status")
 )
-"""The pages whose `py` blocks continue each other. `tests/test_manual_pages.py` runs them."""
+"""The pages whose `py` blocks continue each other. `tests/manual/test_manual_pages.py` runs them."""
 
 RECIPES = (
     *(f"docs/{name}{part}.md" for name in ("operations", "security", "backups") for part in ("", "-reference")),
@@ -36,7 +36,7 @@ RECIPES = (
 """The pages about a cluster on three hosts. `tests/cli/test_operations.py` runs their commands."""
 
 PROJECT_README = "examples/metering/README.md"
-"""Its commands need the project's files. `tests/test_example_project.py` runs them."""
+"""Its commands need the project's files. `tests/manual/test_example_project.py` runs them."""
 
 _FENCE = re.compile(r"^([ >]*)(`{3,}|~{3,}) *(\S*)[^\n]*\n(.*?)^\1\2 *$", re.DOTALL | re.MULTILINE)
 

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.documents import DOCUMENTS, ROOT, parse_blocks
+from tests.manual.documents import DOCUMENTS, ROOT, parse_blocks
 from tests.support.inline_commands import (
     find_command,
     inline_commands,

@@ -24,7 +24,7 @@ from octopii.compat.deprecation import warn_program
 from octopii.jobs.messages import ClaimedJob
 from octopii.typed.tracking.pending import Savepoints
 from octopii.worker.pools import ThreadPool
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 TIMEOUT = 10
 

@@ -15,7 +15,8 @@ from octopii import TypedStateMachine, command, query
 from octopii.machines import KvStateMachine
 from octopii.state_machine import StateMachine
 from octopii.testing import Cause, ManualClock, NotDeterministic, check_determinism, command_sequences
-from tests.faulty_machines import (
+from tests.support.sampling import sample
+from tests.testing.faulty_machines import (
     Address,
     Calendar,
     Dice,
@@ -39,7 +40,6 @@ from tests.faulty_machines import (
     WallClock,
     WritingQuery,
 )
-from tests.sampling import sample
 
 COMMANDS = [b"%d" % (n % 40) for n in range(120)]
 

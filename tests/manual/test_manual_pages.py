@@ -16,8 +16,8 @@ from octopii import BlockingWorker, Client, Retry
 from octopii.testing import ManualClock
 from octopii.testing.cluster import LocalCluster
 from tests.cli.processes import invoke
-from tests.documents import IN_ONE_PROCESS, blocks
-from tests.waiting import wait_until
+from tests.manual.documents import IN_ONE_PROCESS, blocks
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
 

@@ -12,13 +12,13 @@ from pathlib import Path
 import pytest
 
 from octopii import Config
+from tests.checks.tidy import Source, imported_modules
 from tests.cli.dev_process import Dev, is_reachable
-from tests.documents import BLOCKS, PROJECT_README, ROOT, blocks
 from tests.integration.software import require
+from tests.manual.documents import BLOCKS, PROJECT_README, ROOT, blocks
 from tests.node.cluster import free_addresses
 from tests.support.processes import OCTOPII
-from tests.tidy import Source, imported_modules
-from tests.waiting import wait_long
+from tests.support.waiting import wait_long
 
 PROJECT = (ROOT / PROJECT_README).parent
 _INSTALL, (DEV,), REQUESTS, (SQL_QUERY,), CHECKS = (block.commands for block in BLOCKS if block.page == PROJECT_README)

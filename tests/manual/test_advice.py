@@ -14,7 +14,7 @@ import typer
 from octopii import BlockingNode, Config, OctopiiError, TypedStateMachine, command
 from octopii.cli.app import app
 from octopii.http import HttpServer
-from tests.documents import ROOT
+from tests.manual.documents import ROOT
 
 SOURCE = ROOT / "src" / "octopii"
 OPTION = re.compile(r"(?<![\w-])--[a-z]+(?:-[a-z]+)*")

@@ -16,7 +16,7 @@ from octopii.testing import NotDeterministic, check_determinism
 from octopii.testing.runs import StateMachineRunner
 from octopii.testing.strategies import generate_calls
 from octopii.typed import typed_methods
-from tests.documents import BLOCKS, ROOT, blocks
+from tests.manual.documents import BLOCKS, ROOT, blocks
 from tests.sql.member import execute
 
 TEXTS = [b"", b"ann", b"a,b", b"two\nlines", b"a\rb", "é\u2028".encode(), b"\xff"]

@@ -24,7 +24,7 @@ from octopii import (
 from octopii.testing import cluster as cluster_module
 from octopii.testing.cluster import LocalCluster
 from octopii.worker.scheduler import ON_DATE_JUMP, STARTING_WORKERS
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 DAY = 86_400
 MONTH = timedelta(days=31)

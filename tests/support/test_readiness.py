@@ -6,9 +6,9 @@ import signal
 import pytest
 
 from tests.http.requests import request
-from tests.readiness import why_not_ready
 from tests.support.linux import require_linux
 from tests.support.processes import Server, running_cluster
+from tests.support.readiness import why_not_ready
 
 
 @pytest.mark.parametrize(

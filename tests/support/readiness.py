@@ -12,7 +12,7 @@ from typing import Any
 
 from octopii import BlockingClient, ClientLimits, ConnectionSettings, NotApplied, OutcomeUnknown
 from octopii.cli.exit_codes import EXIT_BUG, EXIT_CORRUPT, EXIT_FAILED, EXIT_LOG
-from tests.waiting import SlowStart, wait_long
+from tests.support.waiting import SlowStart, wait_long
 
 STATUS_SECONDS = 5.0
 """Timeout of one request for a status. Between two requests, the wait notices a node that has exited."""

@@ -7,7 +7,7 @@ from concurrent.futures import ProcessPoolExecutor
 import msgspec
 import pytest
 
-from tests.counts import COUNTS_BYTECODES, Cost, Measured, measure_all
+from tests.costs.counts import COUNTS_BYTECODES, Cost, Measured, measure_all
 
 pytestmark = pytest.mark.xdist_group("counts")  # or each worker would measure all rows
 
@@ -45,7 +45,7 @@ LIMITS = {
     "Walrus batch read, 64 KiB":       Cost(1_030,     16.5,  1.1,          0,        0,         0,          71_600),
     "Walrus read, 64 KiB":             Cost(1_154,     20,    1,            0,        0,         0,          134_000),
 }  # fmt: skip
-"""Per command, per query and per tick; `tests/counts.py` explains the columns.
+"""Per command, per query and per tick; `tests/costs/counts.py` explains the columns.
 
 Bytecodes, calls and allocated bytes were measured, and get some room. The other columns are maximums.
 Only a release sets the measured columns anew; see CONTRIBUTING.md.
@@ -82,7 +82,7 @@ def test_a_command_costs_no_more_than_its_limits(row: str, measured: dict[str, M
         for name in Cost.__struct_fields__
         if name != "bytecodes" and getattr(cost, name) > getattr(limit, name)
     ]
-    assert not exceeded, f'{row} costs too much ({exceeded}). Run `python -m tests.counts "{row}"` to see where.'
+    assert not exceeded, f'{row} costs too much ({exceeded}). Run `python -m tests.costs.counts "{row}"` to see where.'
 
 
 @pytest.mark.slow
@@ -91,7 +91,7 @@ def test_a_command_costs_no_more_than_its_limits(row: str, measured: dict[str, M
 def test_a_command_runs_no_more_bytecodes_than_its_limit(row: str, measured: dict[str, Measured]) -> None:
     """No row executes more instructions than the table allows. A count of 0 would mean that the counting is broken."""
     bytecodes, limit = measured[row].cost.bytecodes, LIMITS[row].bytecodes * BYTECODE_ROOM
-    assert 0 < bytecodes <= limit, f'{row} costs too much. Run `python -m tests.counts "{row}"` to see where.'
+    assert 0 < bytecodes <= limit, f'{row} costs too much. Run `python -m tests.costs.counts "{row}"` to see where.'
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""`python -m tests.floors` prints constraints.txt with the minimum versions that pyproject.toml declares.
+"""`python -m tests.checks.floors` prints constraints.txt with the minimum versions that pyproject.toml declares.
 
 What those packages install in turn stays as new as it is pinned, which is what a user with an old lock file may have.
 """
@@ -8,7 +8,7 @@ import tomllib
 from pathlib import Path
 from typing import Any
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 
 USERS_EXTRAS = ("http", "sql", "django", "otel")
 """The other extras are tools of this project, which runs them only in their pinned versions."""

@@ -13,7 +13,7 @@ import pytest
 
 from octopii import TypedStateMachine, command, query
 from octopii.testing import Cause, NotDeterministic, check_determinism
-from tests.typed_machines import Visits
+from tests.testing.typed_machines import Visits
 
 
 @pytest.mark.integration
@@ -59,7 +59,7 @@ def test_a_loop_over_a_set_of_two_items_is_found(agreeing, option):
     names = min((set.intersection(*first) - last) | (everything - set.union(*first))).split(",")
     ran = run_with_hash_seed(
         0,
-        "from octopii.testing import check_determinism; from tests.typed_machines import Greeter; "
+        "from octopii.testing import check_determinism; from tests.testing.typed_machines import Greeter; "
         f"check_determinism(Greeter, [Greeter.greet.encode({names})], {option})",
     )
     assert "likely cause: hash order" in ran.stderr

@@ -157,7 +157,7 @@ FIRST_NUMBER = 0.8870010412929751
 def test_random_numbers_do_not_depend_on_the_hash_seed() -> None:
     """Processes with different hash seeds draw the same numbers."""
     program = (
-        "import tests.test_state_machine as t\n"
+        "import tests.package.test_state_machine as t\n"
         "machine, driver = t.driven()\n"
         "driver.enter_entry(3, 1, 0.0)\n"
         "print(machine.apply(b'x').decode())\n"

@@ -35,12 +35,12 @@ from octopii.jobs.messages import FoundJob, GetJob
 from octopii.machines import CompositeStateMachine
 from octopii.sql.client.spans import MAX_TRACED_CHARACTERS, describe_statement
 from octopii.testing.cluster import LocalCluster
-from tests.documents import blocks
 from tests.http.event_streams import Events, forget_history
 from tests.http.view_requests import get, post
 from tests.jobs.enqueuing import Raw, note
-from tests.spans import Spans, recording, spans  # noqa: F401  (a fixture)
-from tests.waiting import wait_until
+from tests.manual.documents import blocks
+from tests.support.spans import Spans, recording, spans  # noqa: F401  (a fixture)
+from tests.support.waiting import wait_until
 
 # ruff: noqa: F811
 

@@ -1,7 +1,7 @@
 """Counts what one command costs a node: bytecodes, Python calls, system calls, wake-ups, bytes and memory.
 
-`python -m tests.counts` prints the table, and `python -m tests.counts propose` the functions that one row calls. The
-numbers are exact and do not depend on the machine or its load. `tests/test_counts.py` has their limits.
+`python -m tests.costs.counts` prints the table, and `python -m tests.costs.counts propose` the functions that one row
+calls. The numbers are exact and do not depend on the machine or its load. `test_counts.py` has their limits.
 """
 
 import argparse
@@ -36,8 +36,8 @@ from octopii.replica.integrity.checkpointer import CHECKPOINT_SECONDS
 from octopii.store.messages import encode
 from octopii.version import CLUSTER_VERSION
 from octopii.walrus import Log, Walrus
+from tests.costs.stepping import Process, Scheduler, SteppedLoop
 from tests.jobs.tables import Table
-from tests.stepping import Process, Scheduler, SteppedLoop
 from tests.support.orders import Address, Order, Orders, Status
 
 REPEATS = 20
@@ -361,7 +361,7 @@ def measure_all() -> dict[str, Measured]:
 
 def main() -> None:
     """Print the table, or where the bytecodes and calls of some rows come from."""
-    parser = argparse.ArgumentParser(prog="python -m tests.counts", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m tests.costs.counts", description=__doc__)
     parser.add_argument("rows", nargs="*", help="print the functions of the rows whose name starts like this")
     chosen = parser.parse_args().rows
     rows = measure_all()

@@ -17,7 +17,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 
 MAX_FUNCTION_LINES = 80  # of code: blank lines, comments and docstrings do not count
 
@@ -79,7 +79,8 @@ UNWANTED_TEXT = re.compile(
     r"/work/|/home/\w|/root/|/Users/\w|/opt/wheels|/tmp/\w|pypi\.org|pythonhosted|crates\.io|golang\.org/|npmjs"
     r"|--index-url|--extra-index|--find-links"
 )
-TEXT_EXEMPT = frozenset({"tests/tidy.py", "tests/test_tidy.py", "CONTRIBUTING.md"})  # they spell out what they look for
+# These files spell out what they look for.
+TEXT_EXEMPT = frozenset({"tests/checks/tidy.py", "tests/checks/test_tidy.py", "CONTRIBUTING.md"})
 
 
 @dataclass(frozen=True)

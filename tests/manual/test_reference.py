@@ -5,11 +5,11 @@ import re
 import pytest
 
 from octopii import Config
-from tests.reference import PAGE, commands, page
+from tests.manual.reference import PAGE, commands, page
 
 
 def test_the_reference_is_what_the_code_says() -> None:
-    """The tables of docs/reference.md are the output of `python -m tests.reference`."""
+    """The tables of docs/reference.md are the output of `python -m tests.manual.reference`."""
     assert PAGE.read_text(encoding="utf-8") == page()
 
 

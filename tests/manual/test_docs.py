@@ -17,9 +17,9 @@ import octopii.errors
 import octopii.sim
 import octopii.walrus
 from tests.cli.processes import invoke
-from tests.documents import BLOCKS, DOCUMENTS, ROOT, blocks
+from tests.manual.documents import BLOCKS, DOCUMENTS, ROOT, blocks
 from tests.node.cluster import to_free_ports
-from tests.sampling import representatives
+from tests.support.sampling import representatives
 
 MAX_PATH_WORDS = 20_000
 """A newcomer can read this much in an afternoon."""

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from octopii import version
-from tests import tidy
+from tests.checks import tidy
 
 PACKAGE = "src/octopii/__init__.py"
 DOC = '"""A module."""\n'

@@ -1,4 +1,4 @@
-"""Writes the tables of docs/reference.md from the code: `python -m tests.reference` in the project's directory.
+"""Writes the tables of docs/reference.md from the code: `python -m tests.manual.reference` in the project's directory.
 
 The settings come from `Config` with the text below each field. The help of the commands comes from the parser itself,
 and is in no file: docs/conf.py adds it to the page `commands` of the site.
@@ -22,7 +22,7 @@ from octopii.cli.exit_codes import EXCEPTIONS, MEANINGS
 from octopii.errors import NotApplied, OctopiiError, OutcomeUnknown, Rejected, ResultNotKept
 from octopii.replica.status.report import format_fsync_schedule
 
-PAGE = Path(__file__).resolve().parent.parent / "docs" / "reference.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs" / "reference.md"
 
 CONNECTION_OPTIONS = ("--cluster", "--timeout", "--tls-ca", "--tls-cert", "--tls-key", "--tls-node-names")
 

@@ -4,7 +4,7 @@ import gc
 
 import pytest
 
-from tests.tracing import calls_of, lines_of
+from tests.support.tracing import calls_of, lines_of
 
 
 def allocate(count):
