@@ -199,4 +199,4 @@ def test_admission_forgets_idle_methods() -> None:
     gate, call = Admission(), new_request()
     asyncio.run(gate.admit(call, 10, "a"))
     call.end()
-    assert not gate._method_turns
+    assert not gate._method_slots

@@ -125,7 +125,7 @@ def test_clients_that_read_get_more_results_than_a_node_may_buffer(
 
 def test_the_principal_with_the_most_bytes_is_disconnected_and_throttled(monkeypatch: pytest.MonkeyPatch) -> None:
     """Another one keeps its larger connection. A member may have one frame of any size, but not two."""
-    monkeypatch.setattr("octopii.node.memory.TAKE_TURNS_BYTES", 1 << 40)
+    monkeypatch.setattr("octopii.node.memory.ROUND_ROBIN_BYTES", 1 << 40)
     lost: list[object] = []
     limit = BufferLimit(
         1, size_of=lambda each: each.partial_bytes, is_member=bool, disconnect=lambda each, _: lost.append(each)
@@ -150,7 +150,7 @@ def test_the_principal_with_the_most_bytes_is_disconnected_and_throttled(monkeyp
 
 def test_large_frames_that_are_read_round_robin_all_arrive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """No connection is forgotten while the node does not read from it."""
-    monkeypatch.setattr("octopii.node.memory.TAKE_TURNS_BYTES", 0)
+    monkeypatch.setattr("octopii.node.memory.ROUND_ROBIN_BYTES", 0)
 
     async def play() -> None:
         certificates = Certificates(tmp_path / "certs")

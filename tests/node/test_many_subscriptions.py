@@ -48,4 +48,4 @@ def test_a_pass_of_a_node_delivers_a_limited_number_of_bytes(tmp_path, monkeypat
         return values
 
     assert asyncio.run(play()) == [LARGE] * 50
-    assert len(LARGE) < max(passes) < events.MAX_TURN_BYTES + 2 * len(LARGE)
+    assert len(LARGE) < max(passes) < events.MAX_PASS_BYTES + 2 * len(LARGE)

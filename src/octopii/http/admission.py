@@ -138,7 +138,7 @@ class Admission:
 
     def __init__(self) -> None:
         self._slots = Quota(MAX_CALLS)
-        self._method_turns = WeakValueDictionary[tuple[str, int], Quota]()
+        self._method_slots = WeakValueDictionary[tuple[str, int], Quota]()
         """The slots by method and class of timeout. A quota lasts while a call holds it or waits for it."""
         self._room = Quota(MAX_BODIES_BYTES)
         self._responses = Quota(MAX_RESPONSES_BYTES)
@@ -146,7 +146,7 @@ class Admission:
     @property
     def is_crowded(self) -> bool:
         """Whether calls wait for a slot."""
-        return any(slots.waiting for slots in (self._slots, *self._method_turns.values()))
+        return any(slots.waiting for slots in (self._slots, *self._method_slots.values()))
 
     @property
     def is_short_of_room(self) -> bool:
@@ -160,7 +160,7 @@ class Admission:
         """
 
         def give_up_slot() -> None:
-            for slots in (self._slots, *self._method_turns.values()):
+            for slots in (self._slots, *self._method_slots.values()):
                 if slots.give_back in request.on_end:
                     request.on_end.remove(slots.give_back)
                     slots.give_back()
@@ -171,7 +171,7 @@ class Admission:
 
     def refuse_oldest(self, before: float, count: int) -> None:
         """Refuse up to `count` calls that wait for a slot, and as many that wait for room, since before a time."""
-        for quota in (self._slots, self._room, self._responses, *self._method_turns.values()):
+        for quota in (self._slots, self._room, self._responses, *self._method_slots.values()):
             quota.refuse_oldest(before, count)
 
     def shed(self, method: str, timeout: float) -> None:
@@ -179,7 +179,7 @@ class Admission:
         self._slots_for(method, timeout).refuse_oldest(time.monotonic() - KEPT_SECONDS, MAX_METHOD_CALLS)
 
     def _slots_for(self, method: str, timeout: float) -> Quota:
-        return self._method_turns.setdefault((method, timeout_class(timeout)), Quota(MAX_METHOD_CALLS))
+        return self._method_slots.setdefault((method, timeout_class(timeout)), Quota(MAX_METHOD_CALLS))
 
     async def admit(self, request: Request, timeout: float, method: str = "") -> tuple[bytes, float]:
         """Wait for the body and for a slot. Return the body and what is left of the timeout; raises `Problem`."""

@@ -13,7 +13,7 @@ from octopii.net.connection import Connection
 MAX_BUFFERED_BYTES = 96 << 20
 """Maximum bytes of incomplete frames, waiting requests and unread replies of all accepted connections."""
 
-TAKE_TURNS_BYTES = 8 << 20
+ROUND_ROBIN_BYTES = 8 << 20
 """Buffered bytes from which large frames are read from one connection per iteration of the event loop. Otherwise it
 would read megabytes from each, while heartbeats wait."""
 
@@ -91,7 +91,7 @@ class BufferLimit:
             if self._is_throttled(connection):
                 connection.pause_reading()
                 self.throttled[connection] = None
-            elif self._total > TAKE_TURNS_BYTES:
+            elif self._total > ROUND_ROBIN_BYTES:
                 connection.pause_reading()
                 if not self._round_robin:
                     asyncio.get_running_loop().call_soon(self._resume_next)

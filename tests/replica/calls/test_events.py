@@ -35,7 +35,7 @@ KINDS = {
 @pytest.fixture(autouse=True)
 def small_passes(monkeypatch):
     """Let a few small results fill a pass."""
-    monkeypatch.setattr(events, "MAX_TURN_BYTES", PASS_BYTES)
+    monkeypatch.setattr(events, "MAX_PASS_BYTES", PASS_BYTES)
 
 
 class Node:
@@ -252,7 +252,7 @@ def test_a_change_is_encoded_for_a_limited_number_of_prefixes_at_once(monkeypatc
 @pytest.mark.parametrize("seed", range(4))
 def test_watches_stay_complete_under_faults_if_most_events_wait(monkeypatch, seed, waiting_bytes):
     """The simulator's watches, mirrors and observers see what they must, with a long pause after every event."""
-    monkeypatch.setattr(events, "MAX_TURN_BYTES", 1)
+    monkeypatch.setattr(events, "MAX_PASS_BYTES", 1)
     monkeypatch.setattr(events, "PAUSE_SECONDS", 0.03)
     monkeypatch.setattr(events, "MAX_WAITING_BYTES", waiting_bytes)
     Simulation(seed=seed).run()

@@ -19,7 +19,7 @@ from octopii.wire.entries import CommandResult
 from octopii.wire.requests import result_size
 from octopii.wire.subscriptions import Event
 
-MAX_TURN_BYTES = 1 << 20
+MAX_PASS_BYTES = 1 << 20
 """Bytes of results after which events pause. Encoding and writing them takes a few milliseconds."""
 
 PAUSE_SECONDS = 0.001
@@ -102,7 +102,7 @@ class EventQueue:
     def _reply(self, subscription: Subscription, result: CommandResult, size: int) -> None:
         self._outbox.reply(subscription.origin, Event(subscription.request_id, result))
         self._sent_bytes += size
-        if self._sent_bytes >= MAX_TURN_BYTES:
+        if self._sent_bytes >= MAX_PASS_BYTES:
             self._sent_bytes = 0
             self.paused_until = self._clock.now + PAUSE_SECONDS
 
