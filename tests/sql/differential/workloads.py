@@ -6,7 +6,7 @@ The name of a placeholder chooses its values from `VALUES`; a digit at its end o
 import re
 from dataclasses import dataclass
 
-from octopii.sql.engine import quick, quick_rules, refusals
+from octopii.sql.engine import quick, quick_rules, restrictions
 from octopii.sql.flags import FLAGS
 
 VALUE_BYTES = 48 << 10
@@ -27,7 +27,7 @@ VALUES = {
     "number": _NUMBERS,
     "any": [*_NUMBERS, *_TEXTS[-16:], None, 2.5, 1e308, -(2**63), 2**63 - 1, b"ab", "[1]", "2024-02-29", "+1 day"],
     "rows": [1, 50, 700, 2500, 4000, 9000, 20_000],  # on both sides of each limit on steps
-    "row_id": [refusals.MAX_ROW_ID - 1, refusals.MAX_ROW_ID, 1],
+    "row_id": [restrictions.MAX_ROW_ID - 1, restrictions.MAX_ROW_ID, 1],
 }
 
 
@@ -238,15 +238,15 @@ _RENAMES = Topic(
 
 
 def _pragmas():
-    for name in sorted(refusals._SCHEMA_PRAGMAS):
+    for name in sorted(restrictions._SCHEMA_PRAGMAS):
         kind = Special if name in ("function_list", "table_list") else str
         yield kind(f"PRAGMA {name}"), kind(f"SELECT *, :id FROM pragma_{name}")
         yield tuple(kind(f"PRAGMA {name}({each})") for each in ("shelf", "shelf_a", "shelves", "label", "broken"))
-    for name in sorted(refusals._REPLICATED_PRAGMAS):
+    for name in sorted(restrictions._REPLICATED_PRAGMAS):
         yield f"PRAGMA {name} = 1", f"PRAGMA {name}", f"SELECT *, :id FROM pragma_{name}"
         yield f"SELECT *, :id FROM pragma_{name}", f"PRAGMA {name} = 0"
     for name in sorted(
-        {*refusals._READABLE_PRAGMAS, *refusals._FILE_PRAGMAS, *refusals._BUILD_PRAGMAS, *FLAGS, "data_version"}
+        {*restrictions._READABLE_PRAGMAS, *restrictions._FILE_PRAGMAS, *restrictions._BUILD_PRAGMAS, *FLAGS, "data_version"}
     ):
         yield tuple(map(Special, (f"PRAGMA {name}", f"PRAGMA temp.{name}", f"SELECT *, :id FROM pragma_{name}")))
 
