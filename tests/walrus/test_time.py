@@ -56,6 +56,24 @@ def test_entries_carry_their_time(seed: int) -> None:
     assert ClosedLog(files).topics["t"] == (0, entries)
 
 
+def test_an_intact_entry_of_a_corrupt_block_does_not_get_the_time_of_the_entry_that_it_has_replaced():
+    disk = MemoryFileSystem()
+    log = _open(disk)
+    log.set_time(1000.0)
+    log.append_for_topic("t", b"to be corrupted")
+    log.batch_append_for_topic("t", [b"kept", b"dropped"])
+    log.set_time(2000.0)
+    log.append_for_topic("t", b"dropped")
+    log.replace_from("t", 2, [b"new"])
+    log.close()
+    paths = [f"log/{name}" for name in disk.list_directory("log")]
+    (path,) = [each for each in paths if b"to be corrupted" in disk.contents(each)]
+    disk.flip(path, disk.contents(path).index(b"to be corrupted"), 1)
+
+    entries = _open(disk).read_from("t", 1, 1000)
+    assert [(entry.data, entry.time) for entry in entries] == [(b"kept", 1000.0), (b"new", 2000.0)]
+
+
 def test_a_log_without_a_clock_stores_no_times() -> None:
     """The log of a Raft node does not pay for times."""
     log = _open(MemoryFileSystem())

@@ -32,6 +32,7 @@ from octopii.walrus.format import (
     fragment_at,
     fragments_after,
     split_entries,
+    truncate_times,
 )
 
 
@@ -44,8 +45,8 @@ class IntactEntries(msgspec.Struct):
     head_ends: bool = False
     beginning: bytes | None = None
     """Piece of an entry that continues in the next block."""
-    times: list[tuple[int, int]] = []
-    """Offsets from which entries have another time, with that time."""
+    times: list[tuple[int, float]] = []
+    """Offsets from which entries have another time, with that time in seconds."""
 
 
 class _Gap(msgspec.Struct, frozen=True):
@@ -95,6 +96,8 @@ def _take(found: IntactEntries, data: bytes, fragment: Fragment) -> None:
     if fragment.kind & REPLACE:
         found.entries = {offset: entry for offset, entry in found.entries.items() if offset < fragment.offset}
         found.beginning = None
+        if found.times:
+            found.times = truncate_times(found.times, fragment.offset)
     payload = data[fragment.at + HEADER_BYTES : fragment.end]
     match fragment.kind & KIND_MASK:
         case kind if kind in (MIDDLE, LAST):
@@ -104,7 +107,7 @@ def _take(found: IntactEntries, data: bytes, fragment: Fragment) -> None:
         case kind if kind == MANY:
             found.entries.update(enumerate(split_entries(payload, 0, len(payload)) or (), fragment.offset))
         case kind if kind == TIME:
-            found.times.append((fragment.offset, TIME_BODY.unpack(payload)[0]))
+            found.times.append((fragment.offset, TIME_BODY.unpack(payload)[0] / 1000))
         case kind if kind == FIRST:
             found.beginning = payload
 

@@ -252,3 +252,11 @@ def table_bytes(blocks: int, block_bytes: int) -> int:
     """Return the number of bytes of one copy of the table, with its padding."""
     page = min(block_bytes, 4096)
     return -((blocks + 1) * SLOT_BYTES // -page) * page
+
+
+def truncate_times(times: list[tuple[int, float]], offset: int) -> list[tuple[int, float]]:
+    """Return the times of a block after a truncation: the newest one applies to the entries from `offset` on.
+
+    `times` has the offset and the time of each `TIME` fragment so far, and is not empty.
+    """
+    return [*(each for each in times if each[0] < offset), (offset, times[-1][1])]

@@ -29,6 +29,7 @@ from octopii.walrus.format import (
     REPLACE,
     TIME,
     TIME_BODY,
+    truncate_times,
 )
 from octopii.walrus.segments import SegmentStore
 from octopii.walrus.topic import Topic
@@ -125,7 +126,7 @@ def decode_block(
             del items[offset - block.first :]
             block.beginning = None
             if block.later_times:
-                block.later_times = _truncate_times(block.later_times, offset)
+                block.later_times = truncate_times(block.later_times, offset)
 
         if kind in (MIDDLE, LAST):
             # This piece continues an entry of an earlier block. So it has to be the first fragment of the block, and
@@ -161,11 +162,6 @@ def _missing_ranges(entries: Container[int], first: int, stop: int) -> list[rang
             start = gaps.pop().start if gaps and gaps[-1].stop == offset else offset
             gaps.append(range(start, offset + 1))
     return gaps
-
-
-def _truncate_times(times: list[tuple[int, float]], offset: int) -> list[tuple[int, float]]:
-    """Return the times after a truncation: the newest one applies to the entries from `offset` on."""
-    return [*(each for each in times if each[0] < offset), (offset, times[-1][1])]
 
 
 def _time_at(block: Block, offset: int, end: int) -> tuple[float, int]:
@@ -341,7 +337,7 @@ class Reader:
         block.head = [memoryview(intact.head)] if intact.head is not None else []
         block.head_ends = intact.head_ends
         block.beginning = memoryview(intact.beginning) if intact.beginning is not None else None
-        block.later_times = [(offset, time / 1000) for offset, time in intact.times]
+        block.later_times = intact.times
         block.at, block.seq = stop, seq
 
     def _finish(self, generation: int) -> None:
