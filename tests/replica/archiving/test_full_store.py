@@ -155,6 +155,22 @@ def test_the_warning_about_histories_too_old_to_compare_names_the_one_to_restore
     assert archived.restored(store=store) == archived.names
 
 
+@pytest.mark.slow
+def test_a_new_history_keeps_its_name_until_its_snapshot_has_arrived():
+    """Otherwise a snapshot whose upload outlasts the next survey would belong to a history that was given up."""
+    archived = Archived(members=1, **SETTINGS)
+    roll_back_and_miss_entries(archived)
+    archived.store.quota = 0
+    archived.cluster.wait_for_leader()
+    names = set()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(uploader, "HISTORY_SPREAD", 97)  # the simulated clock shows round numbers
+        for _ in range(4):
+            archived.world.run(uploader.SURVEY_SECONDS)
+            names.add(archived.replica.archiver.report()["history"])
+    assert len(names) == 1
+
+
 class CheckedStore(MemoryStore):
     """It fails the test if a deletion takes the newest state, or one from the time `cutoff()` on."""
 
