@@ -68,8 +68,8 @@ def find_entry(config: Config, hostname: str, *, ignores_bind: bool = False) -> 
 
 def _match_with_default_bind(entries: dict[str, _Address], bind: _Address, hostname: str) -> list[str]:
     """Return the entries that may mean a node which is going to listen wherever its entry says."""
-    # A list that is one loopback address can only mean this node. The only entry on another host is more likely a
-    # member that the node was meant to join.
+    # A list that is one loopback address can only mean this node. If the only entry names another host, it is more
+    # likely a member that this node was meant to join.
     if len(entries) == 1 and all(is_loopback(host) for host, _ in entries.values()):
         return list(entries)
     return _entries_on_host(entries, hostname) or _entries_at(entries, bind)

@@ -138,6 +138,7 @@ def quorum_warning(nodes: list[Node]) -> list[str]:
     voters = set(leader["conf_state"]["voters"])
     working = {node["id"] for node in replying if _is_working(node)} & voters
     needed = len(voters) // 2 + 1
+    # One or two voters have no reserve even if all are working, so the warning could name no node to start.
     if len(voters) < 3 or len(working) > needed:
         return []
 
@@ -161,7 +162,7 @@ def _advice_for_voters(nodes: list[Node], *, missing: set[int], halted: set[int]
         addresses = ", ".join(sorted(joining_addresses & vacant_addresses))
         return f"stop no other node until the new node at {addresses} has become a voter"
 
-    # A halted node is running already, and a plain restart would halt it again.
+    # A halted node is running already, and may halt again unless its cause is removed first.
     action = "follow the warning and restart" if halted else "start"
     advice = f"before another one fails, {action} node {', '.join(map(str, sorted(missing)))}"
 

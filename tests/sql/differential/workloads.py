@@ -246,7 +246,13 @@ def _pragmas():
         yield f"PRAGMA {name} = 1", f"PRAGMA {name}", f"SELECT *, :id FROM pragma_{name}"
         yield f"SELECT *, :id FROM pragma_{name}", f"PRAGMA {name} = 0"
     for name in sorted(
-        {*restrictions._READABLE_PRAGMAS, *restrictions._FILE_PRAGMAS, *restrictions._BUILD_PRAGMAS, *FLAGS, "data_version"}
+        {
+            *restrictions._READABLE_PRAGMAS,
+            *restrictions._FILE_PRAGMAS,
+            *restrictions._BUILD_PRAGMAS,
+            *FLAGS,
+            "data_version",
+        }
     ):
         yield tuple(map(Special, (f"PRAGMA {name}", f"PRAGMA temp.{name}", f"SELECT *, :id FROM pragma_{name}")))
 

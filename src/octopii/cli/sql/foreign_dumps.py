@@ -116,7 +116,11 @@ class DumpTranslator:
         return None, True
 
     def _should_hold_back(self, create_table: str, *, in_transaction: bool) -> bool:
-        """Whether a new table counts as a shadow table. In a transaction, its virtual table may still follow."""
+        """Whether a new table counts as a shadow table.
+
+        In a transaction, its virtual table may still follow. Outside of a transaction, no commit would send the table
+        to the cluster, so it is held back only for a virtual table that is already declared.
+        """
         owner = shadow_table_owner(create_table)
         if not owner:
             return False

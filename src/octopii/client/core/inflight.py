@@ -303,8 +303,8 @@ class InflightRequests:
                 self.endpoints.unanswered_since = math.inf
             return None
 
-        # These are results of the oldest request. The later requests have waited behind it, so `tick` must not count
-        # them as lost yet.
+        # If these are results of the oldest request, the later requests have waited behind it. So `tick` must not count
+        # those requests as lost yet.
         if isinstance(reply, _Results) and reply.results and next(iter(self._outstanding)) == reply.request_id:
             self._progress_at[address] = now
 

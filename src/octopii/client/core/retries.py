@@ -208,7 +208,8 @@ class RetryPolicy:
 
     def _concerns_all_waiting_calls(self, pending: PendingSend, failure: Failure) -> bool:
         """Whether a refusal is final, not only for this request, but also for the proposals that are not sent yet."""
-        # A node's own calls always go to that node. If it has halted or is no member, there is no other node to try.
+        # Without `follow_leader`, as for a node's own calls, there is no other node to try if this node has halted or
+        # is no member.
         has_only_one_node = not self._limits.connection.follow_leader
         is_halted = failure.kind is FailureKind.SHUTTING_DOWN and failure.detail == HALTED
         if has_only_one_node and (failure.kind in _REFUSED_KINDS or is_halted):
@@ -332,7 +333,7 @@ class RetryPolicy:
     def _holds_back_commands(self) -> bool:
         """Whether `BatchBuilder` keeps commands unsent because earlier commands are throttled or slow."""
         # `next_wake` is finite while commands are being collected, but nothing resets it during an outage. A call that
-        # times out then has to report the outage, because a caller that handles `NoLeader` would miss an overload.
+        # times out then has to report the outage, because a handler of `NoLeader` would not catch `OverloadTimeout`.
         is_outage = self._inflight.endpoints.current is None or self.last_refusal is not None
         is_collecting = self._batches.next_wake < math.inf and not is_outage
         return self._batches.would_overtake or is_collecting

@@ -78,6 +78,8 @@ def _commit_containers(tracker: Tracker) -> bool:
         gone, added = node._difference(node._change.before)
         hash_difference = 0
         for key, value in gone:
+            # An immutable value, such as the None of `Item | None`, has no node with a hash to subtract. `Commit`
+            # hashes the value itself.
             child = find_node(value)
             if child is None or child._change is not None:
                 return False
