@@ -3,7 +3,7 @@
 import pytest
 
 from octopii import BlockingClient, BlockingNode, Config, Replicated, command, task
-from octopii.errors import NodeHalted, OutcomeUnknown
+from octopii.errors import ClusterHalted, NodeHalted, OutcomeUnknown
 from tests.node.cluster import to_free_ports
 
 
@@ -39,7 +39,8 @@ def test_the_halt_names_the_client_and_its_remedy_works(tmp_path):
             client.propose(type(mistaken).buy.encode(0), timeout=30)  # without a connection, it would raise NoLeader
             with pytest.raises(OutcomeUnknown):
                 node.call(type(mistaken).buy, 1)
-            with pytest.raises(NodeHalted, match=r"must not use a client.*task\.enqueue"):
+            # At its next tick, the only node finds that the whole cluster has halted.
+            with pytest.raises((NodeHalted, ClusterHalted), match=r"must not use a client.*task\.enqueue"):
                 node.call(type(mistaken).buy, 2)
     corrected = shop(send_receipt.enqueue)
     with BlockingNode(config, corrected) as node:
