@@ -171,6 +171,31 @@ def test_a_new_history_keeps_its_name_until_its_snapshot_has_arrived():
     assert len(names) == 1
 
 
+@pytest.mark.slow
+def test_a_contradicted_history_is_not_continued_once_it_is_too_old_to_compare():
+    """The store is full, so the new history has no file yet when the log is trimmed."""
+    archived = Archived(members=1, **SETTINGS)
+    archived.write()
+    volumes = archived.save_volumes()
+    add_generations(archived, 3)
+    restart(archived)  # the history then ends in the term that the leader reaches again after the rollback
+    archived.cluster.wait_for_leader()
+    last_index = archived.write()
+    files = dict(archived.store.files)
+
+    archived.store.quota = 0
+    archived.put_back(volumes)
+    while archived.replica.store.first_index() <= last_index + 40:
+        archived.write(waits=False)
+    archived.world.run(2 * uploader.SURVEY_SECONDS)
+
+    archived.store.quota = 1 << 30
+    add_generations(archived, 2)
+    outlast_retention(archived)
+    add_generations(archived, 2)
+    assert files.items() <= archived.store.files.items()
+
+
 class CheckedStore(MemoryStore):
     """It fails the test if a deletion takes the newest state, or one from the time `cutoff()` on."""
 
