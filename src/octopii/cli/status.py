@@ -138,7 +138,7 @@ def quorum_warning(nodes: list[Node]) -> list[str]:
     voters = set(leader["conf_state"]["voters"])
     working = {node["id"] for node in replying if _is_working(node)} & voters
     needed = len(voters) // 2 + 1
-    # One or two voters have no reserve even if all are working, so the warning could name no node to start.
+    # One or two voters have no reserve even if all are working, so the warning would appear with no node to start.
     if len(voters) < 3 or len(working) > needed:
         return []
 

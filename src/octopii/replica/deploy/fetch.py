@@ -93,8 +93,8 @@ class SnapshotFetcher:
     def _holds_useless_state(self, leader: DeployStatus | None) -> bool:
         """Whether the state was only loaded, never served, and lacks a command that an active leader has applied.
 
-        A node that has served only waits for its restart. It keeps its state, because freeing a large state would delay
-        the calls that it passes on.
+        A node that has served is just waiting for its restart. It keeps its state, because freeing a large state would
+        delay the calls that it passes on.
         """
         is_led_by_active = leader is not None and leader.has_state and not leader.is_standby
         return self._standby.standing.is_outdated and is_led_by_active and not self._standby.has_served
