@@ -3,7 +3,8 @@
 import pytest
 
 from octopii import BlockingClient, BlockingNode, Config, Replicated, command, task
-from octopii.errors import ClusterHalted, NodeHalted, OutcomeUnknown
+from octopii.errors import NodeHalted, OutcomeUnknown
+from octopii.replica.core.availability import Availability
 from tests.node.cluster import to_free_ports
 
 
@@ -29,8 +30,10 @@ def shop(enqueue):
 
 
 @pytest.mark.slow
-def test_the_halt_names_the_client_and_its_remedy_works(tmp_path):
+def test_the_halt_names_the_client_and_its_remedy_works(tmp_path, monkeypatch):
     """With `task.enqueue` in its place, the node applies the same entry and goes on."""
+    # Otherwise the only node would report `ClusterHalted` instead, from its next tick on.
+    monkeypatch.setattr(Availability, "check_cluster", lambda *_, **__: None)
     address = to_free_ports("127.0.0.1:5001")("127.0.0.1:5001")
     config = Config(members=[address], bind_addr=address, data_dir=str(tmp_path))
     with BlockingClient(address, timeout=0.5) as client:
@@ -39,8 +42,7 @@ def test_the_halt_names_the_client_and_its_remedy_works(tmp_path):
             client.propose(type(mistaken).buy.encode(0), timeout=30)  # without a connection, it would raise NoLeader
             with pytest.raises(OutcomeUnknown):
                 node.call(type(mistaken).buy, 1)
-            # At its next tick, the only node finds that the whole cluster has halted.
-            with pytest.raises((NodeHalted, ClusterHalted), match=r"must not use a client.*task\.enqueue"):
+            with pytest.raises(NodeHalted, match=r"must not use a client.*task\.enqueue"):
                 node.call(type(mistaken).buy, 2)
     corrected = shop(send_receipt.enqueue)
     with BlockingNode(config, corrected) as node:
