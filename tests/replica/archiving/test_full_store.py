@@ -150,9 +150,7 @@ def test_the_warning_about_histories_too_old_to_compare_names_the_one_to_restore
     archived.write()
     pattern = r"has several histories .* continues with the history (\S+);"
     history = re.search(pattern, archived.warnings["archive-gap"])[1]
-    store = MemoryStore()
-    store.files = {path: data for path, data in archived.store.files.items() if path.startswith(f"{history}/")}
-    assert archived.restored(store=store) == archived.names
+    assert archived.restored(store=archived.store.history(history)) == archived.names
 
 
 @pytest.mark.slow
