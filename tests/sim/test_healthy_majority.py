@@ -63,6 +63,12 @@ def test_slow_links_show_although_the_node_resets_its_longest_round_trip():
     assert Simulation(seed=42, profile="sick minority").run().faults["lasting slow links"] == 1
 
 
+@pytest.mark.heavy
+def test_leader_with_slow_links_gives_way_while_a_follower_s_disk_hangs():
+    faults = Simulation(seed=599554897, profile="sick minority").run().faults
+    assert (faults["hung disk"], faults["lasting slow links"]) == (1, 1)
+
+
 BROKEN_RULES = {
     "lasting slow disk": "calls in time",
     "starvation": "calls in time",
