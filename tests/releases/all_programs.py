@@ -12,6 +12,7 @@ HAS_1_4 = HAS_1_3 and not programs.VERSION.startswith("1.3.")
 HAS_1_5 = HAS_1_4 and not programs.VERSION.startswith("1.4.")
 HAS_1_6 = HAS_1_5 and not programs.VERSION.startswith("1.5.")
 HAS_1_7 = HAS_1_6 and not programs.VERSION.startswith("1.6.")
+HAS_1_8 = HAS_1_7 and not programs.VERSION.startswith("1.7.")
 
 PROGRAMS = dict(programs.PROGRAMS)
 if HAS_1_2:
@@ -38,3 +39,7 @@ if HAS_1_7:
     from tests.releases import programs_1_7
 
     PROGRAMS |= programs_1_7.PROGRAMS
+if HAS_1_8:
+    from tests.releases import programs_1_8
+
+    PROGRAMS |= programs_1_8.PROGRAMS

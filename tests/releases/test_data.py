@@ -29,6 +29,7 @@ OTHER_SAMPLES = {
     "halted": 5,
     "pre-copying": 5,
     "pre-copied": 5,
+    "pre-copied-tables": 9,
 }
 """The samples that have tests of their own, and the cluster version from which releases write each."""
 
@@ -74,6 +75,15 @@ def test_cluster(tmp_path, release, name, program, ending):
         assert_agreement(cluster)
 
 
+def comparable_writes(name, state):
+    """Return the digests of writes that all members of a sample have."""
+    digests = state.writes.save().digests
+    if name != "new-script":
+        return digests
+    # A migration begins a digest at each member's own snapshot. They share only the one that begins at the switch.
+    return {key: max(by_baseline.items()) for key, by_baseline in digests.items()}
+
+
 @pytest.mark.parametrize(("release", "name"), CLUSTERS)
 def test_replay(tmp_path, release, name, program):
     """Replaying the log leads to the digests, sessions, leases and jobs that the release has put into its snapshots."""
@@ -94,7 +104,7 @@ def test_replay(tmp_path, release, name, program):
                 saved.jobs,
                 saved.rate_windows,
                 store.lease_ends,
-                state.writes.save().digests,
+                comparable_writes(name, state),
             ]
         assert sessions_at.setdefault(state.index, sessions) == sessions  # the members stopped one by one
     assert found == [found[0]] * 3

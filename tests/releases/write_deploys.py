@@ -6,7 +6,7 @@ import time
 from unittest import mock
 
 from octopii import OctopiiRuntime
-from tests.releases.all_programs import HAS_1_3, HAS_1_4
+from tests.releases.all_programs import HAS_1_3, HAS_1_4, HAS_1_8
 from tests.releases.writing import (
     CHECKPOINT_SECONDS,
     SNAPSHOT_AT_STOP,
@@ -24,6 +24,8 @@ if HAS_1_3:
 if HAS_1_4:
     from octopii.replica.deploy.phases import Phase, find_phase
     from tests.releases.programs_1_4 import AcceptedReplay, Halted, Packages, Precopy, installed_rates
+if HAS_1_8:
+    from tests.releases.programs_1_8 import PrecopyWithTables
 
 SWITCH = "octopii.replica.deploy.decision._switch"
 FIND_PHASE = "octopii.replica.deploy.switch.find_phase"
@@ -127,9 +129,9 @@ def never_catch_up(facts):
     return Phase.CATCHING_UP if phase in (Phase.CAUGHT_UP, Phase.TOO_SLOW) else phase
 
 
-def write_precopy(directory, ending, *, switches):
+def write_precopy(program, directory, ending, *, switches):
     """Write a round before a pre-copy, and one during it. After a switch, write a third, and take no snapshot."""
-    configs = create_configs(Precopy, directory)
+    configs = create_configs(program, directory)
     with (
         mock.patch(MIN_AHEAD_BYTES, 0),
         mock.patch(FIND_PHASE, side_effect=never_catch_up) as phases,
@@ -138,28 +140,28 @@ def write_precopy(directory, ending, *, switches):
     ):
 
         def start(number, name):
-            return start_node(runtime, configs[number] | {"program": name}, Precopy.create(name))
+            return start_node(runtime, configs[number] | {"program": name}, program.create(name))
 
         def has_caught_up():
             return phases.called and find_phase(*phases.call_args.args) is Phase.CAUGHT_UP
 
         nodes = {number: start(number, "first") for number in configs}
-        wait_until_settled(Precopy, nodes)
-        Precopy.write(nodes[1], turn=1)
+        wait_until_settled(program, nodes)
+        program.write(nodes[1], turn=1)
         for number in (2, 3):
             nodes[number].shutdown()
             nodes[number] = start(number, "second")
             wait_until(lambda number=number: phases.called or not nodes[number].status["not_ready"])
         wait_until(has_caught_up)
-        Precopy.write(nodes[1], turn=2)
+        program.write(nodes[1], turn=2)
 
         if switches:
             until_stopped.enter_context(mock.patch(MAY_TAKE_SNAPSHOT, False))
             phases.side_effect = find_phase
             wait_until(lambda: nodes[2].status["deploy"]["active_program"] == "second")
-            Precopy.write(nodes[2], turn=3)
+            program.write(nodes[2], turn=3)
         time.sleep(CHECKPOINT_SECONDS)
-        finish(Precopy.read(nodes[2 if switches else 1]), directory, ending)
+        finish(program.read(nodes[2 if switches else 1]), directory, ending)
         nodes[1].shutdown()  # it would end the pre-copy if a standby stopped first
 
 
@@ -171,6 +173,8 @@ if HAS_1_4:
         "packages": write_packages,
         "accepted-replay": write_accepted_replay,
         "halted": write_halted,
-        "pre-copying": functools.partial(write_precopy, switches=False),
-        "pre-copied": functools.partial(write_precopy, switches=True),
+        "pre-copying": functools.partial(write_precopy, Precopy, switches=False),
+        "pre-copied": functools.partial(write_precopy, Precopy, switches=True),
     }
+if HAS_1_8:
+    WRITERS["pre-copied-tables"] = functools.partial(write_precopy, PrecopyWithTables, switches=True)
