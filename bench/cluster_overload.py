@@ -1,4 +1,4 @@
-"""Goodput against offered load, beside release 1.5 and etcd. A full run draws docs/images/overload.svg.
+"""Goodput against offered load, beside etcd. A full run draws docs/images/overload.svg.
 
 Goodput is the calls per second that are answered within 10 s. Each point has a new cluster with default settings, and
 is measured once, because it takes three timeouts.
@@ -12,18 +12,16 @@ import json
 import os
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
-from pathlib import Path
 from typing import TypeVar
 
-from bench import curves, measure, octopii_cluster, releases
+from bench import curves, measure, octopii_cluster
 from bench.measure import Effort, Row
 from bench.peers import etcd
 
 T = TypeVar("T")
 
-RELEASE_1_5 = "6be7233c"
 SECONDS = 30.0
 BUSY_PROCESSES = 4
 BUSY_LOOP = "import os, sys\nwhile os.getppid() == int(sys.argv[1]): pass"
@@ -35,27 +33,22 @@ TITLES = {"commands": "commands of 40 ms", "puts": "puts on a slow host"}
 def rows(effort: Effort) -> Iterator[Row]:
     """A row for each kind of call and each rate."""
     plots: dict[str, dict[str, list[curves.Point]]] = {}
-    with contextlib.ExitStack() as stack:
-        sources: dict[str, Path | None] = {"octopii": None}
-        if effort.peers:
-            with contextlib.suppress(subprocess.CalledProcessError):  # a clone without history
-                sources["octopii 1.5"] = stack.enter_context(releases.checked_out(RELEASE_1_5))
-        for call, rates in RATES.items():
-            systems = {name: partial(_octopii, source, call) for name, source in sources.items()}
-            if call == "puts" and effort.peers and etcd.program() is not None:
-                systems["etcd"] = partial(_etcd)
-            points = plots[TITLES[call]] = {name: [] for name in systems}
-            for rate in rates[: effort.count(len(rates))]:
-                for name, system in systems.items():
-                    measure.wait_for_turn()
-                    points[name].append(system(rate, SECONDS * effort.share))
-                offered = ", ".join(f"{name} {each[-1].offered:,.0f}" for name, each in points.items())
-                yield Row(
-                    title=f"goodput of {TITLES[call]}, at {rate:,} per second",
-                    unit="calls/s",
-                    figures={name: [each[-1].goodput] for name, each in points.items()},
-                    note=f"The callers have managed to offer: {offered}.",
-                )
+    for call, rates in RATES.items():
+        systems: dict[str, Callable[[int, float], curves.Point]] = {"octopii": partial(_octopii, call)}
+        if call == "puts" and effort.peers and etcd.program() is not None:
+            systems["etcd"] = _etcd
+        points = plots[TITLES[call]] = {name: [] for name in systems}
+        for rate in rates[: effort.count(len(rates))]:
+            for name, system in systems.items():
+                measure.wait_for_turn()
+                points[name].append(system(rate, SECONDS * effort.share))
+            offered = ", ".join(f"{name} {each[-1].offered:,.0f}" for name, each in points.items())
+            yield Row(
+                title=f"goodput of {TITLES[call]}, at {rate:,} per second",
+                unit="calls/s",
+                figures={name: [each[-1].goodput] for name, each in points.items()},
+                note=f"The callers have managed to offer: {offered}.",
+            )
     if effort.share == 1 and effort.peers:
         curves.draw_goodput(plots, "overload.svg")
 
@@ -76,18 +69,17 @@ def _on_slow_host(servers: contextlib.AbstractContextManager[T]) -> Iterator[T]:
         yield started
 
 
-def _octopii(source: Path | None, call: str, rate: int, seconds: float) -> curves.Point:
-    env = None if source is None else os.environ | {"PYTHONPATH": str(source)}
-    servers = octopii_cluster.serving("--state-machine=bench.open_load:Costly", env=env)
+def _octopii(call: str, rate: int, seconds: float) -> curves.Point:
+    servers = octopii_cluster.serving("--state-machine=bench.open_load:Costly")
     with _on_slow_host(servers) if call == "puts" else servers as (leader, _):
-        return _offer(call, leader, rate, seconds, env)
+        return _offer(call, leader, rate, seconds)
 
 
 def _etcd(rate: int, seconds: float) -> curves.Point:
     with _on_slow_host(etcd.running()) as leader:
-        return _offer("etcd", leader, rate, seconds, None)
+        return _offer("etcd", leader, rate, seconds)
 
 
-def _offer(call: str, address: str, rate: int, seconds: float, env: dict[str, str] | None) -> curves.Point:
+def _offer(call: str, address: str, rate: int, seconds: float) -> curves.Point:
     command = [sys.executable, "-m", "bench.open_load", call, address, str(rate), str(seconds)]
-    return curves.Point(**json.loads(subprocess.run(command, env=env, stdout=subprocess.PIPE, check=True).stdout))
+    return curves.Point(**json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout))

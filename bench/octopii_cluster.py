@@ -101,7 +101,7 @@ def running(*, size: int = 3, **options: Any) -> Iterator[Cluster]:
 
 
 @contextlib.contextmanager
-def serving(*more: str, env: dict[str, str] | None = None) -> Iterator[tuple[str, str]]:
+def serving(*more: str) -> Iterator[tuple[str, str]]:
     """Three `octopii serve` with these options; yields the leader's address, and that of its HTTP interface."""
     ports = [f"127.0.0.1:{port}" for port in free_ports(6)]
     addresses, http = ports[:3], ports[3:]
@@ -111,9 +111,7 @@ def serving(*more: str, env: dict[str, str] | None = None) -> Iterator[tuple[str
             options += [f"--peer={peer}={other}" for peer, other in enumerate(addresses, 1) if other != address]
             options += [f"--data-dir={directory}/{number}", *(["--initial-leader"] if number == 0 else [])]
             command = [sys.executable, "-m", "octopii", "serve", *options, *more]
-            node = stack.enter_context(
-                subprocess.Popen(command, env=env, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-            )
+            node = stack.enter_context(subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL))
             stack.callback(node.kill)
         logging.getLogger("octopii.client").setLevel(logging.ERROR)  # it would warn until the nodes have started
         with BlockingClient(addresses, timeout=_TIMEOUT_SECONDS) as client:
