@@ -48,6 +48,7 @@ def draw_goodput(plots: Mapping[str, Mapping[str, list[Point]]], name: str) -> N
         for contestant, points in lines.items():
             axes.plot(*zip(*points, strict=True), marker="o", markersize=4, label=contestant)
         axes.set(title=title, xlabel="offered calls per second", ylabel="answered in time, per second")
+        axes.set_ylim(bottom=0)
         axes.grid(alpha=0.3)
         axes.legend(fontsize=8)
     figure.savefig(IMAGES / name, metadata={"Date": None})
