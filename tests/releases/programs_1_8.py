@@ -81,8 +81,8 @@ def sell_seats(client, turn):
 
 def read_shop(node):
     with contextlib.closing(sql.connect(node.address)) as db:
-        orders = [repr(row) for row in db.execute("SELECT * FROM orders")]
-        scripts = [repr(row) for row in db.execute("SELECT number, rows_hash FROM octopii_schema")]
+        orders = [repr(row) for row in db.execute("SELECT * FROM orders ORDER BY id")]
+        scripts = [repr(row) for row in db.execute("SELECT number, rows_hash FROM octopii_schema ORDER BY number")]
     return {**node.call(Shop.show), "orders": orders, "scripts": scripts, **read_jobs(node)}
 
 
@@ -100,10 +100,10 @@ class Tables:
         client.compact()
         client.call(Shop.keep_error, "UPDATE orders SET seat = 'the same'")
         client.call(Shop.keep_error, "SELECT highlight(wishes, 0, '', '') FROM wishes('*id')")
-        with pytest.raises(ApplyFailed, match="AS BLOB"):  # this error ends the transaction, even if it is caught
-            client.call(Shop.keep_error, "SELECT CAST(x'ff' AS TEXT)")
         with contextlib.closing(sql.connect(address, autocommit=True)) as db:
             db.execute("UPDATE orders SET customer = 'ann' WHERE seat = ?", [f"B{turn}"])
+            with pytest.raises(sql.OperationalError, match="AS BLOB"):
+                db.execute("UPDATE orders SET is_counted = 2 RETURNING CAST(x'ff' AS TEXT)")
 
 
 class NewScript:

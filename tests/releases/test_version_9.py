@@ -3,7 +3,7 @@
 import pytest
 
 from octopii.wire.entries import Effects
-from tests.releases.programs_1_8 import EditedShop, PrecopyWithTables, Tables, read_shop, sell_seats
+from tests.releases.programs_1_8 import PROGRAMS, EditedShop, PrecopyWithTables, read_shop, sell_seats
 from tests.releases.stored import CLUSTER_VERSIONS, ENDINGS, assert_agreement, logged, read_archive, running, unpack
 from tests.support.waiting import wait_until
 
@@ -12,10 +12,11 @@ RELEASES = [release for release, version in CLUSTER_VERSIONS.items() if version 
 pytestmark = [pytest.mark.integration, pytest.mark.parametrize("release", RELEASES)]
 
 
-def test_archive_has_the_fields_rows_and_jobs(tmp_path, release):
+@pytest.mark.parametrize("name", ["tables", "new-script"])
+def test_archive_has_the_fields_rows_and_jobs(tmp_path, release, name):
     """All nodes were killed, and the archive alone gives every value."""
-    values = unpack(release, "tables", "killed", tmp_path)
-    assert read_archive(tmp_path, Tables) == values
+    values = unpack(release, name, "killed", tmp_path)
+    assert read_archive(tmp_path, PROGRAMS[name]) == values
 
 
 @pytest.mark.parametrize("ending", ENDINGS)
