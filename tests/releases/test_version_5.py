@@ -32,6 +32,7 @@ from tests.releases.stored import (
     create_applier,
     load_state,
     logged,
+    ready_nodes,
     running,
     unpack,
     whole_log,
@@ -41,11 +42,6 @@ from tests.support.waiting import wait_until
 RELEASES = [release for release, version in CLUSTER_VERSIONS.items() if version >= 5]
 
 pytestmark = [pytest.mark.integration, pytest.mark.parametrize("release", RELEASES)]
-
-
-def ready_nodes(cluster):
-    wait_until(lambda: not any(node.status["not_ready"] for node in cluster.nodes.values()))
-    return cluster.nodes.values()
 
 
 @pytest.mark.parametrize("member", ["node-1", "node-3"], ids=["log", "snapshot"])

@@ -4,8 +4,16 @@ import pytest
 
 from octopii.wire.entries import Effects
 from tests.releases.programs_1_8 import PROGRAMS, EditedShop, PrecopyWithTables, read_shop, sell_seats
-from tests.releases.stored import CLUSTER_VERSIONS, ENDINGS, assert_agreement, logged, read_archive, running, unpack
-from tests.support.waiting import wait_until
+from tests.releases.stored import (
+    CLUSTER_VERSIONS,
+    ENDINGS,
+    assert_agreement,
+    logged,
+    read_archive,
+    ready_nodes,
+    running,
+    unpack,
+)
 
 RELEASES = [release for release, version in CLUSTER_VERSIONS.items() if version >= 9]
 
@@ -28,7 +36,6 @@ def test_precopy_replays_the_statements_of_commands(tmp_path, release, ending):
     assert newest_snapshot < logged(tmp_path / "node-2", Effects)[0].last
 
     with running(EditedShop, tmp_path, program="second", **PrecopyWithTables.settings) as cluster:
-        wait_until(lambda: not any(node.status["not_ready"] for node in cluster.nodes.values()))
-        assert [read_shop(node) for node in cluster.nodes.values()] == [values] * 3
+        assert [read_shop(node) for node in ready_nodes(cluster)] == [values] * 3
         sell_seats(cluster.client, turn=4)
         assert_agreement(cluster)
