@@ -10,6 +10,7 @@ from octopii.replica.core.local_node import LocalNode
 from octopii.replica.deploy.group import DeployGroup
 from octopii.replica.health.monitor import HealthMonitor
 from octopii.replica.integrity.group import IntegrityGroup
+from octopii.wire.entries import ReplicatedTime
 from octopii.wire.peer_messages import MemberStatus
 
 STATUSES_PER_ELECTION = 4
@@ -54,6 +55,8 @@ class StatusExchange(msgspec.Struct):
         compared = (
             self.integrity.divergence.newest if self.node.availability.unconfirmed is None else Comparison(0, b"")
         )
+        # A member that has joined with a snapshot may not see the conflict, and would continue from a foreign time.
+        time = ReplicatedTime() if self.node.availability.has_other_history else self.core.replicated_clock.read()
         return MemberStatus(
             self.node.clock.utc,
             is_disk_low := self.node.directory.disk_space.is_low,
@@ -67,7 +70,7 @@ class StatusExchange(msgspec.Struct):
             digest_index=compared.index,
             digest=compared.digest,
             halted_at=failure.index if failure is not None else 0,
-            time=self.core.replicated_clock.read(),
+            time=time,
             sync_ns=int(self.core.writer.longest_sync_seconds * 1e9),
             cluster_version=self.calls.cluster_upgrades.own_version,
             moved=self.cluster.peers.moved(),
