@@ -51,6 +51,11 @@ def test_profile_loses_nothing_with_new_seeds(sweep, profile):
     sweep(lambda seed: Simulation(seed=seed, profile=profile).run())
 
 
+@pytest.mark.heavy
+def test_new_member_takes_no_time_from_another_history():
+    assert Simulation(seed=232559897, profile="old volumes").run().faults["volumes put back"] > 0
+
+
 @pytest.mark.slow
 def test_a_seed_decides_everything() -> None:
     """Two processes with different hash seeds have the same trace, byte for byte. Another seed has another trace."""
@@ -143,6 +148,12 @@ def test_a_typed_state_machine_runs_under_every_profile(profile: str) -> None:
 def test_typed_state_machine_runs_with_new_seeds(sweep, profile):
     """The same in whole runs."""
     sweep(lambda seed: Simulation(Stock, workload=Restocking, upgrade=NextStock, seed=seed, profile=profile).run())
+
+
+@pytest.mark.heavy
+def test_rollback_beside_an_earlier_accepted_replay_keeps_the_state():
+    simulation = Simulation(Stock, workload=Restocking, upgrade=NextStock, seed=232559906, profile="rollouts")
+    assert simulation.run().faults["rollback"] > 0
 
 
 @pytest.mark.slow

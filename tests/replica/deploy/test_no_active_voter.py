@@ -121,6 +121,57 @@ def test_a_replay_does_not_count_while_a_voter_has_the_state():
     assert listed(cluster, 1) == ["a50"]
 
 
+def rolled_back_beside_an_accepted_replay():
+    """Node 1 has run with `accept_replay` since before a deploy of "b", whose nodes are killed and go back to "a"."""
+    cluster = started()
+    assert restart(cluster, 1, "a", accept_replay=True)
+    for node_id in (2, 3):
+        assert restart(cluster, node_id, "b")
+    cluster.world.run_until(lambda: active(cluster) == "b")
+    assert order(cluster, 1) == "b1"
+    for node_id in (2, 3):
+        cluster.nodes[node_id].kill()
+    for node_id in (2, 3):
+        start(cluster, node_id, "a")
+    cluster.world.run(4.0)
+    return cluster
+
+
+@pytest.mark.slow
+def test_accepted_replay_does_not_cover_a_later_deploy():
+    cluster = rolled_back_beside_an_accepted_replay()
+    assert listed(cluster, 1) is None
+    assert states(cluster) == ["waiting"] * 3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("node_id", "code", "accepts", "second"), [(2, "b", False, "b1"), (1, "a", True, "a1")], ids=["program", "flag"]
+)
+def test_remedy_works_beside_an_earlier_accepted_replay(node_id, code, accepts, second):
+    cluster = rolled_back_beside_an_accepted_replay()
+    start(cluster, node_id, code, accept_replay=accepts)
+    cluster.world.run(4.0)
+    assert [listed(cluster, each) for each in cluster.nodes] == [["a50", second]] * 3
+
+
+@pytest.mark.slow
+def test_node_that_has_missed_the_switch_can_vouch_for_its_replay():
+    """It starts as an active member, and learns of the other program only from the leader."""
+    cluster = started(5)
+    cluster.nodes[1].stop()
+    for node_id in (2, 3, 4):
+        start(cluster, node_id, "b")
+    cluster.world.run_until(lambda: cluster.leader is not None and active(cluster) == "b")
+    assert order(cluster, 1) == "b1"
+    kill_all(cluster)
+    for node_id in (2, 3, 4, 5):
+        start(cluster, node_id, "a")
+    start(cluster, 1, "a", accept_replay=True)
+    cluster.world.run(6.0)
+    assert listed(cluster, 1) == ["a50", "a1"]
+
+
 def test_the_only_member_goes_on_if_its_checkpoint_confirms_the_replay():
     """A harmless edit needs no operator after a kill, and a harmful one is refused."""
     cluster = started(1)

@@ -19,6 +19,8 @@ class CatchUp:
         self._own_end = node.directory.store.last_index()
         self._leader_end: int | None = None
         self.is_done: bool = False
+        self.was_ever_done: bool = False
+        """Whether this process has caught up at least once."""
 
     def restart(self) -> None:
         """A snapshot replaces log and state, because this node was far behind."""
@@ -48,5 +50,5 @@ class CatchUp:
             logger.info(text, self._first, self._own_end, took)
             self._own_end = 0
         if self._leader_end is not None and applied >= self._leader_end and not self._pipeline.is_restoring:
-            self.is_done = True
+            self.is_done = self.was_ever_done = True
             logger.info("has caught up with the cluster at entry %d, after %.1f s", applied, took)

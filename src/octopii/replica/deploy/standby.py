@@ -32,6 +32,7 @@ class Standby:
         self._checkpoints = core.node.directory.checkpoints
         self._is_new = core.node.directory.identity.is_empty
         self._served_as = ""  # the name under which this process has last answered calls
+        self._accepts_replay = core.node.config.accept_replay
         self.own_name: ProgramName = ProgramName.from_report(self._local.name, self._local.packages)
         self.active_name: ProgramName = ProgramName()
         """The name in `standing`."""
@@ -86,6 +87,9 @@ class Standby:
     def _begin(self, *, is_new: bool) -> None:
         node, active = self._node, self.standing.active.name
         self.role = Role.STANDING_BY
+        if self._catch_up.was_ever_done:
+            # That program has become active since the start, so the operator has not agreed to replay its commands.
+            self._accepts_replay = False
         self._on_begin(self._refuse_calls())
         self._checkpoints.update(is_standby=True)
         if is_new:  # it has answered nothing for another program
@@ -164,4 +168,4 @@ class Standby:
     def vouches(self) -> bool:
         """Whether the replay with this program may stand for the state: by a checkpoint, or the operator's word."""
         is_confirmed = self._replay.is_alone and not self._replay.is_pending
-        return self.standing.has_replayed and (self._node.config.accept_replay or is_confirmed)
+        return self.standing.has_replayed and (self._accepts_replay or is_confirmed)
