@@ -2,6 +2,7 @@
 
 import pytest
 
+from octopii.base.durability import Milliseconds, SyncEach
 from octopii.wire.requests import (
     ChangeMembership,
     Consistency,
@@ -25,7 +26,7 @@ from tests.replica.deploy.rollouts import (
     states,
     stopped_with_an_unanswered_order,
 )
-from tests.replica.deploys import halted, warnings
+from tests.replica.deploys import add_learner, halted, warnings
 
 
 @pytest.mark.slow
@@ -121,12 +122,10 @@ def test_a_replay_does_not_count_while_a_voter_has_the_state():
     assert listed(cluster, 1) == ["a50"]
 
 
-def rolled_back_beside_an_accepted_replay():
-    """Node 1 has run with `accept_replay` since before a deploy of "b", whose nodes are killed and go back to "a"."""
-    cluster = started()
-    assert restart(cluster, 1, "a", accept_replay=True)
+def deploy_and_fall_back(cluster):
+    """Deploy "b" on nodes 2 and 3, and place an order. Then kill them, and start them with "a"."""
     for node_id in (2, 3):
-        assert restart(cluster, node_id, "b")
+        restart(cluster, node_id, "b")
     cluster.world.run_until(lambda: active(cluster) == "b")
     assert order(cluster, 1) == "b1"
     for node_id in (2, 3):
@@ -134,12 +133,28 @@ def rolled_back_beside_an_accepted_replay():
     for node_id in (2, 3):
         start(cluster, node_id, "a")
     cluster.world.run(4.0)
-    return cluster
 
 
 @pytest.mark.slow
-def test_accepted_replay_does_not_cover_a_later_deploy():
-    cluster = rolled_back_beside_an_accepted_replay()
+@pytest.mark.parametrize("code", ["a", "c"], ids=["active", "standby"])
+def test_accepted_replay_does_not_cover_a_later_deploy(code):
+    cluster = started()
+    assert restart(cluster, 1, code, accept_replay=True)
+    deploy_and_fall_back(cluster)
+    assert listed(cluster, 1) is None
+    assert states(cluster) == ["waiting"] * 3
+
+
+@pytest.mark.slow
+def test_accepted_replay_of_the_only_member_does_not_cover_a_deploy_after_the_cluster_has_grown():
+    cluster = started(1)
+    assert restart(cluster, 1, "a", accept_replay=True)
+    for node_id in (2, 3):
+        add_learner(cluster, node_id, Shop, "a")
+        cluster.world.run(2.0)
+        promotion = MemberChange(operation=MemberOperation.PROMOTE, node_id=node_id)
+        assert isinstance(cluster.reply(cluster.leader, ChangeMembership(1, [promotion])), Done)
+    deploy_and_fall_back(cluster)
     assert listed(cluster, 1) is None
     assert states(cluster) == ["waiting"] * 3
 
@@ -149,16 +164,19 @@ def test_accepted_replay_does_not_cover_a_later_deploy():
     ("node_id", "code", "accepts", "second"), [(2, "b", False, "b1"), (1, "a", True, "a1")], ids=["program", "flag"]
 )
 def test_remedy_works_beside_an_earlier_accepted_replay(node_id, code, accepts, second):
-    cluster = rolled_back_beside_an_accepted_replay()
+    cluster = started()
+    assert restart(cluster, 1, "a", accept_replay=True)
+    deploy_and_fall_back(cluster)
     start(cluster, node_id, code, accept_replay=accepts)
     cluster.world.run(4.0)
     assert [listed(cluster, each) for each in cluster.nodes] == [["a50", second]] * 3
 
 
 @pytest.mark.slow
-def test_node_that_has_missed_the_switch_can_vouch_for_its_replay():
-    """It starts as an active member, and learns of the other program only from the leader."""
-    cluster = started(5)
+@pytest.mark.parametrize("fsync_schedule", [SyncEach(), Milliseconds(20)], ids=repr)
+def test_node_that_has_missed_the_switch_can_vouch_for_its_replay(fsync_schedule):
+    """It starts as an active member. Without `SyncEach`, the leader does not even tell it where the log ends."""
+    cluster = started(5, fsync_schedule=fsync_schedule)
     cluster.nodes[1].stop()
     for node_id in (2, 3, 4):
         start(cluster, node_id, "b")
@@ -167,6 +185,8 @@ def test_node_that_has_missed_the_switch_can_vouch_for_its_replay():
     kill_all(cluster)
     for node_id in (2, 3, 4, 5):
         start(cluster, node_id, "a")
+        cluster.world.network.slow_down(node_id, 1, 0.1)
+    cluster.world.run(3.0)
     start(cluster, 1, "a", accept_replay=True)
     cluster.world.run(6.0)
     assert listed(cluster, 1) == ["a50", "a1"]

@@ -1,5 +1,7 @@
 """When a node has caught up with its cluster after a start or a snapshot."""
 
+import math
+
 from octopii.replica.core.apply_pipeline import ApplyPipeline
 from octopii.replica.core.local_node import LocalNode
 from octopii.wire.peer_messages import MemberStatus
@@ -19,8 +21,8 @@ class CatchUp:
         self._own_end = node.directory.store.last_index()
         self._leader_end: int | None = None
         self.is_done: bool = False
-        self.was_ever_done: bool = False
-        """Whether this process has caught up at least once."""
+        self.first_current_index: float = math.inf
+        """The entry at which this process was first up to date, with an entry of the leader's term."""
 
     def restart(self) -> None:
         """A snapshot replaces log and state, because this node was far behind."""
@@ -38,9 +40,16 @@ class CatchUp:
             self._leader_end = status.log_index or self._node.raft.status().committed
 
     def tick(self) -> None:
-        """Log what has been reached."""
-        if self.is_done:
-            return
+        """Note and log what has been reached."""
+        if not self.is_done:
+            self._compare_with_leader()
+        if self.is_done and self.first_current_index == math.inf:
+            # A leader that may lose entries does not say where its log ends, so `is_done` can come too early.
+            raft, applied = self._node.raft, self._pipeline.applied_index
+            if raft.term_at(applied) == raft.term:
+                self.first_current_index = applied
+
+    def _compare_with_leader(self) -> None:
         applied, logger = self._pipeline.applied_index, self._node.logger
         took = self._node.clock.now - self._began
         if self._leader_end is None and self._node.leadership.is_leader:
@@ -50,5 +59,5 @@ class CatchUp:
             logger.info(text, self._first, self._own_end, took)
             self._own_end = 0
         if self._leader_end is not None and applied >= self._leader_end and not self._pipeline.is_restoring:
-            self.is_done = self.was_ever_done = True
+            self.is_done = True
             logger.info("has caught up with the cluster at entry %d, after %.1f s", applied, took)

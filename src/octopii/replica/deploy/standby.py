@@ -32,7 +32,6 @@ class Standby:
         self._checkpoints = core.node.directory.checkpoints
         self._is_new = core.node.directory.identity.is_empty
         self._served_as = ""  # the name under which this process has last answered calls
-        self._accepts_replay = core.node.config.accept_replay
         self.own_name: ProgramName = ProgramName.from_report(self._local.name, self._local.packages)
         self.active_name: ProgramName = ProgramName()
         """The name in `standing`."""
@@ -87,9 +86,6 @@ class Standby:
     def _begin(self, *, is_new: bool) -> None:
         node, active = self._node, self.standing.active.name
         self.role = Role.STANDING_BY
-        if self._catch_up.was_ever_done:
-            # That program has become active since the start, so the operator has not agreed to replay its commands.
-            self._accepts_replay = False
         self._on_begin(self._refuse_calls())
         self._checkpoints.update(is_standby=True)
         if is_new:  # it has answered nothing for another program
@@ -167,5 +163,7 @@ class Standby:
     @property
     def vouches(self) -> bool:
         """Whether the replay with this program may stand for the state: by a checkpoint, or the operator's word."""
+        if self.standing.active.since > self._catch_up.first_current_index:
+            return False  # both are from the start of this process, and say nothing about a later program's commands
         is_confirmed = self._replay.is_alone and not self._replay.is_pending
-        return self.standing.has_replayed and (self._accepts_replay or is_confirmed)
+        return self.standing.has_replayed and (self._node.config.accept_replay or is_confirmed)
