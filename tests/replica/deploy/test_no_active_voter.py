@@ -122,6 +122,21 @@ def test_a_replay_does_not_count_while_a_voter_has_the_state():
     assert listed(cluster, 1) == ["a50"]
 
 
+@pytest.mark.slow
+def test_second_node_vouches_if_the_first_is_killed_right_after_its_switch():
+    cluster = started()
+    kill_all(cluster)
+    for node_id in (1, 2):
+        start(cluster, node_id, "c", accept_replay=True)
+    standbys = [cluster.nodes[node_id].replica.deploy.standby for node_id in (1, 2)]
+    cluster.world.run_until(lambda: any(each.runs_active and each.standing.active.name for each in standbys))
+    first = cluster.leader
+    first.kill()
+    start(cluster, first.id, "c")
+    cluster.world.run(10.0)
+    assert listed(cluster, 1) == ["c50"]
+
+
 def deploy_and_fall_back(cluster):
     """Deploy "b" on nodes 2 and 3, and place an order. Then kill them, and start them with "a"."""
     for node_id in (2, 3):
