@@ -160,6 +160,47 @@ def test_accepted_replay_does_not_cover_a_later_deploy(code):
     assert states(cluster) == ["waiting"] * 3
 
 
+def missed_two_deploys():
+    """Node 1 accepts a replay with "c", and misses the deploys of "b" and "c". The others then go back to "b"."""
+    cluster = started()
+    assert restart(cluster, 1, "c", accept_replay=True)
+    cluster.world.run(1.0)
+    cluster.world.network.isolate(1)
+    cluster.world.run(1.5)
+    for number, code in enumerate("bc", 1):
+        for node_id in (2, 3):
+            restart(cluster, node_id, code)
+        cluster.world.run_until(lambda code=code: cluster.leader is not None and active(cluster) == code)
+        assert order(cluster, number) == f"{code}{number}"
+    for node_id in (2, 3):
+        cluster.nodes[node_id].kill()
+    for node_id in (2, 3):
+        start(cluster, node_id, "b")
+    cluster.world.network.restore_all_links()
+    cluster.world.run(6.0)
+    return cluster
+
+
+@pytest.mark.slow
+def test_accepted_replay_does_not_cover_a_deploy_before_that_of_its_own_program():
+    cluster = missed_two_deploys()
+    assert listed(cluster, 1) is None
+    assert states(cluster) == ["preparing", "waiting", "waiting"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("node_id", "accepts", "orders"),
+    [(2, False, ["a50", "b1", "c2"]), (1, True, ["a50", "c1", "c2"])],
+    ids=["program", "flag"],
+)
+def test_remedy_works_after_two_missed_deploys(node_id, accepts, orders):
+    cluster = missed_two_deploys()
+    start(cluster, node_id, "c", accept_replay=accepts)
+    cluster.world.run(6.0)
+    assert listed(cluster, node_id) == orders
+
+
 @pytest.mark.slow
 def test_accepted_replay_of_the_only_member_does_not_cover_a_deploy_after_the_cluster_has_grown():
     cluster = started(1)

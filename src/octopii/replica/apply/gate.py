@@ -77,6 +77,7 @@ class Standing(msgspec.Struct, frozen=True):
     - `first_missed` and `last_missed` are the entries from which it lacks the true state, and up to which; 0 if none.
       The first is 1 if the replica has no true state at all, as after it has dropped it.
     - `has_replayed` says that it has run the missed commands with its own program: all, and no cancelled one.
+    - `other_since` is the entry at which the last of the other programs that it has passed became active; 0 if none.
     - `is_inherited` says that the state contains no command that this process has run before a program was named.
     - `follows_missed` says that it has crossed the last switch after cancelled, vouched for or pre-copied commands.
     - `hashes` are those of the typed fields after this program has loaded the snapshot of another.
@@ -89,6 +90,7 @@ class Standing(msgspec.Struct, frozen=True):
     first_missed: int = 0
     last_missed: int = 0
     has_replayed: bool = False
+    other_since: int = 0
     is_inherited: bool = False
     follows_missed: bool = False
     hashes: dict[str, int] = {}
@@ -137,8 +139,10 @@ class ProgramGate:
         """Why an accepted replay may differ from the effects of a pre-copy; empty if there is no such reason."""
 
     def _update(self, standing: Standing) -> None:
-        has_state = self.is_own(standing.active.name) and not standing.first_missed
-        self.standing = replace(standing, has_state=has_state)
+        is_own = self.is_own(standing.active.name)
+        has_state = is_own and not standing.first_missed
+        other_since = standing.other_since if is_own else standing.active.since
+        self.standing = replace(standing, has_state=has_state, other_since=other_since)
         self.is_open = has_state and not (standing.active.held_at or self._cancelled)
 
     def cancel(self, entries: list[range]) -> None:

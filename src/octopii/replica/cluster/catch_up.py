@@ -22,7 +22,7 @@ class CatchUp:
         self._leader_end: int | None = None
         self.is_done: bool = False
         self.first_current_index: float = math.inf
-        """The entry at which this process first counted as up to date. It is from the term of its leader then."""
+        """The applied entry when this process had first caught up and reached the current term; infinite until then."""
 
     def restart(self) -> None:
         """A snapshot replaces log and state, because this node was far behind."""

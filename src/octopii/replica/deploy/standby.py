@@ -163,10 +163,8 @@ class Standby:
     @property
     def vouches(self) -> bool:
         """Whether the replay with this program may stand for the state: by a checkpoint, or the operator's word."""
-        is_later_program = self.standing.active.since > self._catch_up.first_current_index
-        # Another member may have vouched for the program that this node is waiting with, and then have crashed.
-        is_awaited = self.runs_active and not self.has_served
-        if is_later_program and not is_awaited:
-            return False  # the flag and the checkpoint date from the start, and say nothing about later commands
+        if self.standing.other_since > self._catch_up.first_current_index:
+            # The flag and the checkpoint date from the start. They say nothing about a program that was deployed later.
+            return False
         is_confirmed = self._replay.is_alone and not self._replay.is_pending
         return self.standing.has_replayed and (self._node.config.accept_replay or is_confirmed)
