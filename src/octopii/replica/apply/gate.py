@@ -77,7 +77,8 @@ class Standing(msgspec.Struct, frozen=True):
     - `first_missed` and `last_missed` are the entries from which it lacks the true state, and up to which; 0 if none.
       The first is 1 if the replica has no true state at all, as after it has dropped it.
     - `has_replayed` says that it has run the missed commands with its own program: all, and no cancelled one.
-    - `other_since` is the entry at which the last of the other programs that it has passed became active; 0 if none.
+    - `other_since` is the entry at which another program last became active. It is 0 if none has, or if the replica
+      has had the state of its own program since.
     - `is_inherited` says that the state contains no command that this process has run before a program was named.
     - `follows_missed` says that it has crossed the last switch after cancelled, vouched for or pre-copied commands.
     - `hashes` are those of the typed fields after this program has loaded the snapshot of another.

@@ -281,7 +281,7 @@ class SwitchCoordinator:
         node, active = self._node, self._standby.standing.active.name
         text = (
             f"the cluster serves nobody: no voter has the state of the active program {active}, and no other program "
-            "may apply its commands; start one voter with that program. "
+            "may apply its commands; start one voter with that program, if possible one that has served with it. "
         )
         text += self._packages.describe_difference()
         text += (
