@@ -98,7 +98,7 @@ def test_a_rollback_after_a_command_has_halted_all_nodes_needs_one_skip(count, o
     """
     cluster = rolled_back_after_a_halt(count)
     (advice,) = warnings(cluster, "deploy")
-    assert "with that program. If a command halts that node, restart it with the --skip-entry" in advice
+    assert "has served with it. If a command halts that node, restart it with the --skip-entry" in advice
     assert not restart(cluster, 1, "b", Failing)
     entry = re.search(r"--skip-entry (\d+)", cluster.nodes[1].replica.availability.halt_text)[1]
     for node_id in (2, 3) if on_all else ():
