@@ -56,6 +56,11 @@ def test_new_member_takes_no_time_from_another_history():
     assert Simulation(seed=232559897, profile="old volumes").run().faults["volumes put back"] > 0
 
 
+@pytest.mark.heavy
+def test_lost_writes_return_only_to_members_that_know_how_the_new_terms_began():
+    assert Simulation(seed=873160105, profile="old volumes").run().faults["volumes put back"] > 0
+
+
 @pytest.mark.slow
 def test_a_seed_decides_everything() -> None:
     """Two processes with different hash seeds have the same trace, byte for byte. Another seed has another trace."""

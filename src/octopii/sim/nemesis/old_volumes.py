@@ -62,18 +62,17 @@ class LostHistory(Observer):
 
 def put_back_volumes(cluster: Cluster, node: SimulatedNode, rng: random.Random) -> OperatorTask:
     """Let `node` return with lost writes once the others have committed new ones. Then the operator replaces it."""
-    world, checker = cluster.world, cluster.world.observer
+    checker = cluster.world.observer
     assert isinstance(checker, Checker)
     others = [each for each in cluster.nodes.values() if each is not node]
     term = max(each.replica.raft.term for each in cluster.nodes.values())
     cluster.held_back = node
     for each in (node, *others):
         each.crash()
-    node.vfs, node.own_observer = _disk_with_lost_writes(cluster, node, rng), LostHistory(cluster)
-    checker.other_histories.add(node.id)
+    lost_writes = _disk_with_lost_writes(cluster, node, rng)
 
     def has_moved_on(each: SimulatedNode) -> bool:
-        """Whether it knows how a new term began. A member that has skipped that with a snapshot cannot judge."""
+        """Whether it knows how its current term began, and that term is a new one."""
         point = each.replica.cluster.histories.point
         return each.up and point.term > term and point.checksum > 0
 
@@ -84,7 +83,26 @@ def put_back_volumes(cluster: Cluster, node: SimulatedNode, rng: random.Random) 
         yield 0.3
     yield rng.choice((0.0, 0.5, 2.0))
     cluster.held_back = None
-    cluster.restart(node, node.incarnation)
+    if all(_knows_how_terms_began(each, after=term) for each in others):
+        node.vfs, node.own_observer = lost_writes, LostHistory(cluster)
+        checker.other_histories.add(node.id)
+        cluster.restart(node, node.incarnation)
+        yield from _wait_for_verdict(cluster, node, rng)
+    else:
+        # As leader, such a member may miss the conflict: see `MAX_TERMS`. So the node returns with its own disk.
+        cluster.restart(node, node.incarnation)
+
+
+def _knows_how_terms_began(member: SimulatedNode, *, after: int) -> bool:
+    """Whether a member knows how each later term began. It may have skipped those entries with a snapshot."""
+    later = [each for each in member.replica.directory.checkpoints.history.terms if each.term > after]
+    # The checksum is that of a term's second entry, so a term with one entry has none.
+    return all(each.checksum > 0 or each.start == each.last for each in later)
+
+
+def _wait_for_verdict(cluster: Cluster, node: SimulatedNode, rng: random.Random) -> OperatorTask:
+    """Ask the node for linearizable reads until it has stopped for its history."""
+    world = cluster.world
     deadline = world.now + NOTICE_TIMEOUT
     while not node.replica.availability.has_other_history:
         if cluster.has_faults:
