@@ -52,13 +52,17 @@ def test_profile_loses_nothing_with_new_seeds(sweep, profile):
 
 
 @pytest.mark.heavy
-def test_new_member_takes_no_time_from_another_history():
-    assert Simulation(seed=232559897, profile="old volumes").run().faults["volumes put back"] > 0
+def test_new_member_takes_no_time_from_another_history(caplog):
+    caplog.set_level("WARNING", "octopii")
+    Simulation(seed=232559897, profile="old volumes").run()
+    assert "has another history than its leader" in caplog.text
 
 
 @pytest.mark.heavy
-def test_lost_writes_return_only_to_members_that_know_how_the_new_terms_began():
-    assert Simulation(seed=873160105, profile="old volumes").run().faults["volumes put back"] > 0
+def test_lost_writes_return_only_to_members_that_know_how_the_new_terms_began(caplog):
+    caplog.set_level("WARNING", "octopii")
+    Simulation(seed=873160105, profile="old volumes").run()
+    assert "has another history than its leader" in caplog.text
 
 
 @pytest.mark.slow

@@ -94,7 +94,7 @@ def put_back_volumes(cluster: Cluster, node: SimulatedNode, rng: random.Random) 
 
 
 def _knows_how_terms_began(member: SimulatedNode, *, after: int) -> bool:
-    """Whether a member knows how each later term began. It may have skipped those entries with a snapshot."""
+    """Whether a member knows how each later term began. It may have been down, or have received a snapshot."""
     later = [each for each in member.replica.directory.checkpoints.history.terms if each.term > after]
     # The checksum is that of a term's second entry, so a term with one entry has none.
     return all(each.checksum > 0 or each.start == each.last for each in later)
