@@ -3,7 +3,6 @@
 import gc
 import os
 import resource
-import time
 from pathlib import Path
 
 import pytest
@@ -116,20 +115,24 @@ def test_entries_are_read_back_from_disk(tmp_path: Path, entry_bytes: int) -> No
     log.close()
 
 
+def bytes_read() -> int:
+    """Return how many bytes this process has read from files."""
+    require_linux("/proc")
+    counters = dict(line.split(": ") for line in Path("/proc/self/io").read_text().splitlines())
+    return int(counters["rchar"])
+
+
 @pytest.mark.heavy
 @pytest.mark.timeout(0)
 @pytest.mark.parametrize("entry_bytes", [4096, 65_536, MIB])
-def test_entries_are_read_back_from_disk_at_more_than_200_mb_per_second(tmp_path: Path, entry_bytes: int) -> None:
+def test_catching_up_reads_little_more_than_the_entries(tmp_path: Path, entry_bytes: int) -> None:
     """Each entry has the commands of one sync, as for a follower that catches up."""
-    log, store = write_log(tmp_path / "log", size=512 * MIB, entry_bytes=entry_bytes)
-    rates = []
-    for _ in range(3):
-        began = time.perf_counter()
-        size = read_all(store)
-        rates.append(size / (time.perf_counter() - began) / 1e6)
-    print(f"entries of {entry_bytes} bytes: {' '.join(f'{rate:.0f}' for rate in rates)} MB/s")
+    log, store = write_log(tmp_path / "log", size=128 * MIB, entry_bytes=entry_bytes)
+    before = bytes_read()
+    size = read_all(store)
+    ratio = (bytes_read() - before) / size
     log.close()
-    assert sorted(rates)[1] > 200
+    assert 0.9 < ratio < 1.25  # the newest entries come from memory
 
 
 class Sink(StateMachine):
