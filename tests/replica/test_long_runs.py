@@ -132,7 +132,7 @@ def test_catching_up_reads_little_more_than_the_entries(tmp_path: Path, entry_by
     size = read_all(store)
     ratio = (bytes_read() - before) / size
     log.close()
-    assert 0.9 < ratio < 1.25  # the newest entries come from memory
+    assert 0.9 < ratio < 1.25  # the newest entry may come from memory
 
 
 class Sink(StateMachine):
