@@ -16,6 +16,7 @@ COMMITS = {
     "1.5": "6be7233c",
     "1.6": "e1b20fa6",
     "1.7": "14391507",
+    "1.8": "61380b16",
 }
 """The commit of each release, from the oldest to the newest."""
 
