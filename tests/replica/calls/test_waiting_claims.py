@@ -92,8 +92,9 @@ def test_one_entry_adds_a_job_and_starts_it(at_leader):
     assert cluster.leader.replica.raft.last_index == before
     cluster.write(worker.client)
     assert not worker.call.done
+    before = cluster.leader.replica.raft.last_index
     job = cluster.enqueue()
-    assert cluster.leader.replica.raft.last_index == before + 2
+    assert cluster.leader.replica.raft.last_index == before + 1
     assert worker.jobs == [job]
     cluster.settle()
     assert {node.applier.state.built_in.jobs.index.jobs[job].worker for node in cluster.nodes.values()} == {

@@ -20,8 +20,6 @@ READS = [
     ways.snapshot,
     ways.delayed_snapshot,
 ]
-OPTIONAL = [ways.shortcut, ways.claim]
-"""These hold nothing back. They decline, and the caller takes the ordinary way."""
 UNCHECKED = [ways.stale_query, ways.stale_background_query, ways.stale_snapshot, ways.download, ways.subscription]
 VARIANTS = [ways.repeated_command, ways.lease_query, ways.early_statement, ways.background_statement, ways.snapshot]
 """These share their check with another way, so `make test` leaves them out."""
@@ -39,7 +37,7 @@ def asked(way, price=RIGHT, **options):
 
 
 @pytest.mark.slow_variants
-@each(*COMMANDS, *READS)
+@each(*COMMANDS, *READS, ways.claim)
 def test_result_is_held_until_its_receipt(way):
     """Then it is released."""
     shop = asked(way, withholds="receipt")
@@ -48,12 +46,10 @@ def test_result_is_held_until_its_receipt(way):
     assert shop.shown == {RIGHT}
 
 
-@pytest.mark.slow_variants
-@each(*OPTIONAL)
-def test_optional_way_declines_without_a_receipt(way):
-    """With the receipt, it gives the result."""
-    assert not asked(way, withholds="receipt").shown
-    assert asked(way).shown == {RIGHT}
+def test_shortcut_declines_without_a_receipt():
+    """It holds nothing back, so the caller takes the ordinary way. With the receipt, it gives the result."""
+    assert not asked(ways.shortcut, withholds="receipt").shown
+    assert asked(ways.shortcut).shown == {RIGHT}
 
 
 @pytest.mark.slow_variants
@@ -63,18 +59,13 @@ def test_unchecked_way_waits_for_no_receipt(way):
     assert asked(way, WRONG, withholds="receipt").shown == {WRONG}
 
 
-@each(*COMMANDS)
+@each(*COMMANDS, ways.claim)
 def test_command_is_held_until_its_verdict(way):
     """Its receipt is not enough."""
     shop = asked(way, withholds="verdict")
     assert not shop.shown
     shop.decide()
     assert shop.shown == {RIGHT}
-
-
-def test_claim_declines_without_a_verdict():
-    """An earlier entry awaits it."""
-    assert not asked(ways.claim, withholds="verdict").shown
 
 
 @pytest.mark.integration
@@ -165,7 +156,7 @@ def test_held_read_fails_at_its_deadline(way):
 @each(ways.command, ways.lease_query, ways.overtaking_background_query)
 def test_leader_with_verdicts_holds_its_own_result(way):
     """It is released when the receipt is committed."""
-    shop = asked(way, withholds="receipt", at=1, result_checks="verdicts")
+    shop = asked(way, withholds="receipt", at=1)
     assert not shop.shown
     shop.decide()
     assert shop.shown == {RIGHT}
@@ -174,7 +165,7 @@ def test_leader_with_verdicts_holds_its_own_result(way):
 @pytest.mark.parametrize(
     ("options", "consistency"),
     [
-        ({"at": 1}, Consistency.LINEARIZABLE),
+        ({"at": 1, "result_checks": "receipts"}, Consistency.LINEARIZABLE),
         ({"result_checks": "majority"}, Consistency.LINEARIZABLE),
         ({}, Consistency.STALE),
     ],

@@ -13,6 +13,7 @@ from commands, transactions and timers, which the leader cannot foresee, and rep
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -149,19 +150,26 @@ class WaitingClaims:
         return jobs
 
     def on_applied(self, result: ApplyResult) -> None:
-        """Reply to the claims that have got jobs. One that has found none waits on, behind the others."""
-        is_trusted = self._node.availability.refusal is None and not self._node.agreement.holds_commands
-        for claim, claimed in result.claims:
-            pending = self.by_worker.get(claim.worker)
-            if pending is None or pending.request.claim.sequence != claim.sequence:
-                continue
-            if claimed is None or not is_trusted:
-                self._end(claim.worker, Done(0))
-            elif claimed:
-                self._end(claim.worker, JobsReply(0, claimed))
+        """Pass on what the claims have got, as soon as the result of a command may leave."""
+        agreement = self._node.agreement
+        for claim, claimed in result.claims if self.by_worker else ():
+            if agreement.holds_commands:
+                agreement.hold_command(partial(self._settle, claim, claimed), partial(self._settle, claim, None))
             else:
-                pending.is_packed = False
-                self.by_worker[claim.worker] = self.by_worker.pop(claim.worker)
+                self._settle(claim, claimed)
+
+    def _settle(self, claim: WaitingClaim, claimed: bytes | None) -> None:
+        """Reply to a claim that has got jobs. One that has found none waits on, behind the others."""
+        pending = self.by_worker.get(claim.worker)
+        if pending is None or pending.request.claim.sequence != claim.sequence:
+            return
+        if claimed is None or self._node.availability.refusal is not None:
+            self._end(claim.worker, Done(0))
+        elif claimed:
+            self._end(claim.worker, JobsReply(0, claimed))
+        else:
+            pending.is_packed = False
+            self.by_worker[claim.worker] = self.by_worker.pop(claim.worker)
 
     # --- other events -------------------------------------------------------------------------------------------------
 

@@ -2,7 +2,7 @@
 
     result of                               waits for           meanwhile
     a command                               receipt, verdict    it is held; if it is discarded, the client repeats it
-    a waiting claim                         receipt, verdict    the worker has to send an ordinary claim
+    a waiting claim                         receipt, verdict    it is held; if it is discarded, the worker claims again
     a query, or a statement                 receipt             it is held; if it is discarded, the query runs again
     an early reply, or the shortcut         receipt             the query takes the ordinary way
     a request for a snapshot                receipt             it is held; if it is discarded, a new one is taken
