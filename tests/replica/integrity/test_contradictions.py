@@ -13,7 +13,7 @@ from tests.replica.deploy import rollouts
 from tests.replica.deploys import add_learner, halted, result, running, take_snapshots, warnings
 from tests.replica.integrity.prices import BUY, VISIT, buy, client_at, everywhere, priced, served, start, started
 
-RESYNC = {"on_divergence": "resync", "result_checks": "receipts"}
+RESYNC = {"on_divergence": "resync"}
 
 
 def split(*, snapshots=0, **settings):
@@ -262,7 +262,7 @@ def test_caller_at_a_sound_node_waits_until_a_halted_leader_has_handed_over():
 @pytest.mark.slow
 def test_leftover_accept_replay_gives_up_no_later_receipt():
     """The flag counts only for what a node finds before it serves."""
-    cluster = started(100, 100, 100, result_checks="verdicts")
+    cluster = started(100, 100, 100)
     for node_id in (2, 3):
         start(cluster, node_id, 90, accept_replay=True)
         cluster.world.run(3.0)
@@ -423,7 +423,7 @@ def test_new_member_takes_a_snapshot_if_all_hosts_have_changed_since():
 
 def with_wrong_snapshots(monkeypatch):
     """Return a cluster whose followers have stopped between a differing command and its receipt."""
-    cluster = started(100, 90, 90)
+    cluster = started(100, 90, 90, result_checks="receipts")
     with monkeypatch.context() as patch:
         patch.setattr(receipts, "RECEIPT_SECONDS", 0.3)
         buy(cluster)

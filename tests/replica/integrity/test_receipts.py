@@ -115,17 +115,18 @@ def test_comparison_does_not_count_before_the_receipt():
 
 
 def test_leader_that_dies_before_its_receipt_loses_the_result():
-    """This is the window that the manual names."""
-    cluster = started(100, 90, 90)
+    """This is the window of "receipts" that the manual names."""
+    cluster = started(100, 90, 90, result_checks="receipts")
     buy(cluster)
     cluster.nodes[1].kill()
     assert served(cluster) == {2: [90], 3: [90]}
 
 
-@pytest.mark.slow
-def test_leader_with_verdicts_may_die_at_once():
+@pytest.mark.slow_variants
+@pytest.mark.parametrize("on_divergence", ["halt", "resync"])
+def test_leader_may_die_at_once_by_default(on_divergence):
     """The receipt was committed before the answer, so no other state is served."""
-    cluster = started(100, 90, 90, result_checks="verdicts")
+    cluster = started(100, 90, 90, on_divergence=on_divergence)
     buy(cluster)
     cluster.nodes[1].kill()
     assert served(cluster) == {}
@@ -133,7 +134,7 @@ def test_leader_with_verdicts_may_die_at_once():
 
 def test_leader_with_verdicts_gives_no_answer_until_its_receipt_is_committed():
     """It is cut off while it applies the command, so the others may go on with another result."""
-    cluster = started(100, 90, 90, result_checks="verdicts")
+    cluster = started(100, 90, 90)
     client = client_at(cluster, 1)
     cluster.commit_receipts()
     leader = cluster.leader
@@ -151,7 +152,7 @@ def test_leader_with_verdicts_gives_no_answer_until_its_receipt_is_committed():
 @pytest.mark.slow
 def test_leader_logs_its_receipt_before_a_transfer(late_receipts):
     """The successor halts instead of logging its own."""
-    cluster = started(100, 90, 90)
+    cluster = started(100, 90, 90, result_checks="receipts")
     late_receipts()
     buy(cluster)
     cluster.request(cluster.leader, requests.TransferLeader(1, 2))
@@ -165,7 +166,7 @@ def test_transfer_waits_for_a_receipt_that_the_log_has_refused(monkeypatch):
     def refuse(*_):
         raise ProposalDropped("too many uncommitted entries")
 
-    cluster = started(100, 90, 90)
+    cluster = started(100, 90, 90, result_checks="receipts")
     buy(cluster)
     with monkeypatch.context() as patch:
         patch.setattr(type(cluster.leader.replica.raft), "propose_batch", refuse)
@@ -177,7 +178,7 @@ def test_transfer_waits_for_a_receipt_that_the_log_has_refused(monkeypatch):
 @pytest.mark.parametrize("members", [1, 3])
 def test_leader_commits_its_receipt_before_it_stops(members, late_receipts):
     """That also holds without a successor."""
-    cluster = started(*[100] * members)
+    cluster = started(*[100] * members, result_checks="receipts")
     late_receipts()
     buy(cluster)
     node = cluster.nodes[1]
@@ -226,7 +227,7 @@ def read(consistency):
 @pytest.mark.parametrize("price", [100, 90])
 def test_follower_reads_ahead_of_the_log_only_if_it_agrees(price, asked, late_receipts):
     """The leader sends its receipt with the read index."""
-    cluster = started(100, price, 100)
+    cluster = started(100, price, 100, result_checks="receipts")
     late_receipts()
     buy(cluster)
     assert isinstance(cluster.reply(cluster.nodes[2], asked), requests.Failure) == (price == 90)
@@ -235,7 +236,7 @@ def test_follower_reads_ahead_of_the_log_only_if_it_agrees(price, asked, late_re
 @pytest.mark.slow
 def test_snapshot_for_a_client_waits_for_the_receipts_after_its_read_index(late_receipts):
     """It has a later command, which differs."""
-    cluster = started(100, 90, 100)
+    cluster = started(100, 90, 100, result_checks="receipts")
     late_receipts()
     node = cluster.nodes[2]
     node.replica.snapshots.snapshotter._began = cluster.world.now  # as if an earlier one was running
@@ -265,7 +266,7 @@ def test_results_that_wait_for_a_receipt_are_limited(monkeypatch):
 
 def test_stale_read_waits_for_no_receipt(late_receipts):
     """The follower has an open receipt, and has not heard the leader's."""
-    cluster = started(100, 100, 100)
+    cluster = started(100, 100, 100, result_checks="receipts")
     late_receipts()
     buy(cluster)
     cluster.settle()
@@ -274,7 +275,7 @@ def test_stale_read_waits_for_no_receipt(late_receipts):
 
 def test_follower_answers_without_a_second_entry(late_receipts):
     """The leader sends its receipt to a member that forwards commands."""
-    cluster = started(100, 100, 100)
+    cluster = started(100, 100, 100, result_checks="receipts")
     client = client_at(cluster, 2)
     cluster.commit_receipts()
     late_receipts()
@@ -330,8 +331,10 @@ class Compacting(Probe):
 
 @pytest.mark.slow
 def test_idle_cluster_writes_no_entry_for_the_receipt_of_a_compaction():
-    """The next compaction carries it."""
-    cluster = running(*[Compacting] * 3, cluster_version=CLUSTER_VERSION, compact_interval=1.0)
+    """With "receipts", the next compaction carries it."""
+    cluster = running(
+        *[Compacting] * 3, cluster_version=CLUSTER_VERSION, compact_interval=1.0, result_checks="receipts"
+    )
     cluster.world.run(3.0)
     before = cluster.leader.replica.raft.last_index
     cluster.world.run(5.0)
@@ -340,7 +343,8 @@ def test_idle_cluster_writes_no_entry_for_the_receipt_of_a_compaction():
 
 def test_compaction_that_writes_beside_a_comparison_gets_its_receipt_logged():
     """The comparison empties the tally of writes, but the cluster is not idle."""
-    cluster = running(*[partial(Compacting, local="odd")] * 3, cluster_version=CLUSTER_VERSION, digest_interval=60.0)
+    odd = partial(Compacting, local="odd")
+    cluster = running(odd, odd, odd, cluster_version=CLUSTER_VERSION, digest_interval=60.0, result_checks="receipts")
     result(cluster, call("set"))
     cluster.world.run(1.0)
     leader = cluster.leader
@@ -349,10 +353,11 @@ def test_compaction_that_writes_beside_a_comparison_gets_its_receipt_logged():
     assert logged(leader)[-1] == [Receipt]
 
 
-def test_compaction_that_differs_halts_followers_of_an_idle_cluster():
-    """The leader's has written nothing, so only their status makes it log the receipt."""
+@STRICT
+def test_compaction_that_differs_halts_followers_of_an_idle_cluster(checks):
+    """The leader's has written nothing, so with "receipts", only their status makes it log the receipt."""
     odd = partial(Compacting, local="odd")
-    cluster = running(Compacting, odd, odd, cluster_version=CLUSTER_VERSION, compact_interval=3.0)
+    cluster = running(Compacting, odd, odd, cluster_version=CLUSTER_VERSION, compact_interval=3.0, result_checks=checks)
     cluster.world.run_until(lambda: cluster.nodes[1].applier.last_command_index)
     cluster.world.run(1.0)
     assert list(halted(cluster)) == [2, 3]
@@ -404,21 +409,13 @@ def test_result_checks_follow_the_strictest_voter():
 
 def test_result_checks_of_a_voter_hold_while_it_is_down():
     """The others have restarted, so only their snapshots know the value."""
-    cluster = started(100, 100, 100)
+    cluster = started(100, 100, 100, result_checks="receipts")
     start(cluster, 3, 100, result_checks="verdicts")
     cluster.world.run(2.0)
     cluster.nodes[3].stop()
     for node_id in (1, 2):
         start(cluster, node_id, 100)
     assert checks_of(cluster) == "verdicts"
-
-
-@pytest.mark.slow
-def test_resync_defaults_to_majority_and_names_the_risk(caplog):
-    """Such a node has asked for repairs without an operator."""
-    cluster = started(100, 100, 100, on_divergence="resync")
-    assert checks_of(cluster) == "majority"
-    assert "replace acknowledged results" in caplog.text
 
 
 @pytest.mark.slow
@@ -441,5 +438,5 @@ def test_cluster_of_version_4_gets_receipts_with_its_last_member():
         node.cluster_version = CLUSTER_VERSION
         start(cluster, node.id, 100)
         buy(cluster)
-    assert checks_of(cluster) == "receipts"
+    assert checks_of(cluster) == "verdicts"
     assert served(cluster) == everywhere(100, 100, 100)
