@@ -5,7 +5,7 @@ import shutil
 
 import pytest
 
-from tests.releases.accepted_failures import AcceptedFailure, Reason
+from tests.releases.accepted_failures import ACCEPTED, AcceptedFailure, Reason
 from tests.releases.commits import COMMITS, LAST_RELEASE, ROOT, unpack_without_source
 from tests.releases.history import require_history
 from tests.releases.last_release import OPTIONS, PUBLIC_SELECTION, SELECTION, check_installation, find_files, run_tests
@@ -29,7 +29,7 @@ CONFTEST = """
 from accepted_failures import ACCEPTED, AcceptedFailure, Reason
 
 ACCEPTED.clear()
-ACCEPTED.update(dict.fromkeys({node_ids!r}, AcceptedFailure(Reason.USES_INTERNALS, "A module has moved.")))
+ACCEPTED.update(dict.fromkeys({node_ids!r}, AcceptedFailure(Reason.{reason}, "A module has moved.")))
 """
 
 CHANGED = "test_old.py::test_changed"
@@ -106,8 +106,8 @@ def run(request, tmp_path, capfd):
     (tmp_path / BROKEN).write_text("import a_module_that_has_moved")
     options = ["-p", "xdist", "-n", "1"] if request.param == "workers" else []
 
-    def run(node_ids, *arguments, selection=("test_old.py", BROKEN)):
-        (tmp_path / "conftest.py").write_text(CONFTEST.format(node_ids=node_ids))
+    def run(node_ids, *arguments, selection=("test_old.py", BROKEN), reason="USES_INTERNALS"):
+        (tmp_path / "conftest.py").write_text(CONFTEST.format(node_ids=node_ids, reason=reason))
         status = run_tests(tmp_path, selection, [*options, *arguments])
         return status, "".join(capfd.readouterr())
 
@@ -148,6 +148,43 @@ def test_a_stale_entry_fails_the_run(run, node_id, message):
 
 
 @pytest.mark.slow
+def test_a_break_covers_a_group_of_tests_and_files(run):
+    """Some tests of a group may pass."""
+    status, output = run(["test_old.py::*", "test_bro*"], reason="NAMED_BREAK")
+    assert status == 0, output
+    assert "1 skipped, 3 xfailed, 1 xpassed" in output
+
+
+@pytest.mark.slow
+def test_a_group_covers_no_other_test(run):
+    status, output = run([f"{CHANGED_TOO}[*]", BROKEN], reason="NAMED_BREAK")
+    assert status != 0
+    assert "1 failed, 1 passed, 1 skipped, 2 xfailed" in output
+
+
+@pytest.mark.slow
+def test_a_group_without_a_failure_fails_the_run(run):
+    status, output = run([*FAILURES, "test_old.py::test_sa*"], reason="NAMED_BREAK")
+    assert status != 0
+    assert "test_sa* has no test that fails" in output
+
+
+@pytest.mark.slow
+def test_only_a_break_can_have_a_group(run):
+    status, output = run(["test_old.py::*", BROKEN])
+    assert status != 0
+    assert "which only a break can have" in output
+
+
+def test_the_changelog_names_each_accepted_break():
+    """The explanation is a quotation from what has changed since the last release."""
+    changelog = (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
+    news = " ".join(changelog.partition(f"## [{LAST_RELEASE}.0]")[0].split())
+    breaks = {each.explanation for each in ACCEPTED.values() if each.reason is Reason.NAMED_BREAK}
+    assert [each for each in breaks if each not in news] == []
+
+
+@pytest.mark.slow
 def test_a_run_of_one_test_does_not_miss_the_accepted_failures(run):
     """An entry is not stale because the arguments leave it out."""
     status, output = run(FAILURES, "test_old.py::test_same")
@@ -165,7 +202,7 @@ def test_a_selected_path_that_does_not_exist_fails_the_run(run):
 
 @pytest.mark.parametrize(("reason", "explanation"), [("flaky", "It fails."), (Reason.HELD_WRONG_RESULT, "")])
 def test_an_accepted_failure_needs_a_reason_and_a_sentence(reason, explanation):
-    """There are only two reasons."""
+    """Only those of `Reason` count."""
     with pytest.raises(ValueError, match="needs a Reason and a sentence"):
         AcceptedFailure(reason, explanation)
 
