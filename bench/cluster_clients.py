@@ -32,16 +32,15 @@ def rows(effort: Effort) -> Iterator[Row]:
         return rate
 
     with contextlib.ExitStack() as stack:
-        cluster = stack.enter_context(octopii_cluster.running())
-        addresses = ",".join(cluster.addresses)
+        contestants: dict[str, Contestant] = {}
+        for name, settings in octopii_cluster.variants(effort).items():
+            cluster = stack.enter_context(octopii_cluster.running(settings=settings))
+            contestants[f"{name}, {PROCESSES} client processes"] = octopii_rate(cluster, effort.count(_FULL))
 
         def pysyncobj(tick: str) -> Contestant:
             arguments = ("--in-flight", str(IN_FLIGHT), "--tick", tick)
             return lambda: float(octopii_cluster.run_module("bench.peers.pysyncobj_cluster", *arguments)[0]["rate"])
 
-        contestants: dict[str, Contestant] = {
-            "octopii, 2 client processes": clients([sys.executable, "-m", "bench.octopii_clients", addresses], _FULL),
-        }
         if effort.peers:
             contestants["PySyncObj 0.3.17, no fsync"] = pysyncobj("0.05")
             contestants["PySyncObj, tick of 1 ms"] = pysyncobj("0.001")

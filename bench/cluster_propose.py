@@ -17,7 +17,6 @@ from bench.peers import etcd, hashicorp_raft
 
 IN_FLIGHT = (1, 16, 64, 256, 1024)
 
-OURS = "octopii"
 BARE = "bare cluster"
 
 _FULL = {1: 2000, 16: 20_000, 64: 50_000, 256: 100_000, 1024: 100_000}
@@ -36,7 +35,7 @@ def rows(effort: Effort) -> Iterator[Row]:
         contestants = _contestants(stack, effort)
         for number in range(effort.rounds + 1):
             for in_flight in IN_FLIGHT:
-                # The speed of a shared host drifts, so Octopii runs right between its two references.
+                # The speed of a shared host drifts, so hashicorp/raft runs right before Octopii.
                 order = sorted(contestants, key=lambda name: name != hashicorp_raft.NAME)
                 wait_for_turn()
                 measured = {name: contestants[name](in_flight) for name in order}
@@ -76,14 +75,14 @@ def _contestants(stack: contextlib.ExitStack, effort: Effort) -> dict[str, Calla
     def count(in_flight: int, *, share: int = 1) -> int:
         return max(effort.count(_FULL[in_flight] // (share if in_flight > 16 else 1)) // in_flight, 1) * in_flight
 
-    cluster = stack.enter_context(octopii_cluster.running())
+    def octopii(settings: dict[str, str]) -> Callable[[int], Result]:
+        cluster = stack.enter_context(octopii_cluster.running(settings=settings))
+        return lambda in_flight: cluster.leader().ask("propose", in_flight=in_flight, count=count(in_flight))
 
     def module(name: str) -> Callable[[int], Result]:
         return lambda in_flight: octopii_cluster.run_module(name, "--in-flight", str(in_flight))[0]
 
-    contestants: dict[str, Callable[[int], Result]] = {
-        OURS: lambda in_flight: cluster.leader().ask("propose", in_flight=in_flight, count=count(in_flight)),
-    }
+    contestants = {name: octopii(settings) for name, settings in octopii_cluster.variants(effort).items()}
     if not effort.peers:
         return contestants
     contestants[BARE] = module("bench.bare_cluster")

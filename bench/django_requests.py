@@ -57,12 +57,16 @@ def compare(heading: str, requests: dict[str, tuple[str, int]], effort: Effort) 
     """Measure requests, which have the form of `REQUESTS`, on both databases."""
     with contextlib.ExitStack() as stack:
         conditions = stack.enter_context(delays.preloaded())
-        address, _ = stack.enter_context(octopii_cluster.serving("--state-machine=octopii.django:DjangoSqlite"))
-        databases = {octopii_cluster.NAME: {"ENGINE": "octopii.django.db", "NAME": address, "OPTIONS": {"timeout": 60}}}
+        databases = {}
+        for name, settings in octopii_cluster.variants(effort).items():
+            nodes = octopii_cluster.serving("--state-machine=octopii.django:DjangoSqlite", **settings)
+            address, _ = stack.enter_context(nodes)
+            databases[name] = {"ENGINE": "octopii.django.db", "NAME": address, "OPTIONS": {"timeout": 60}}
+        note = delays.note()
         if effort.peers and postgresql.is_available():
             databases.update([stack.enter_context(postgresql.running())])
-        note = postgresql.MISSING if effort.peers and len(databases) == 1 else ""
-        note = f"{note} {delays.note()}".strip()
+        elif effort.peers:
+            note = f"{postgresql.MISSING} {note}".strip()
         rates = {name: stack.enter_context(_application(database)) for name, database in databases.items()}
         for suffix in conditions:
             for title, request in requests.items():

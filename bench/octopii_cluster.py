@@ -7,6 +7,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 from bench import measure
@@ -14,6 +15,10 @@ from bench.bare_cluster import free_ports
 from octopii import BlockingClient
 
 NAME = "octopii"
+
+RECEIPTS_NAME = 'octopii, "receipts"'
+RECEIPTS = {"result_checks": "receipts"}
+"""The other systems compare no results. So beside them, a further cluster answers without waiting for that."""
 
 _TIMEOUT_SECONDS = 60
 
@@ -88,6 +93,11 @@ class Cluster:
             node.kill()
 
 
+def variants(effort: measure.Effort) -> dict[str, dict[str, str]]:
+    """Return the settings of each cluster that takes part in a comparison of commands, by name."""
+    return {NAME: {}, RECEIPTS_NAME: RECEIPTS} if effort.peers else {NAME: {}}
+
+
 @contextlib.contextmanager
 def running(*, size: int = 3, **options: Any) -> Iterator[Cluster]:
     """A cluster that has a leader and has answered once."""
@@ -101,13 +111,15 @@ def running(*, size: int = 3, **options: Any) -> Iterator[Cluster]:
 
 
 @contextlib.contextmanager
-def serving(*more: str) -> Iterator[tuple[str, str]]:
-    """Three `octopii serve` with these options; yields the leader's address, and that of its HTTP interface."""
+def serving(*more: str, **settings: str) -> Iterator[tuple[str, str]]:
+    """Three `octopii serve` with these options and settings; yields the leader's address, and its HTTP address."""
     ports = [f"127.0.0.1:{port}" for port in free_ports(6)]
     addresses, http = ports[:3], ports[3:]
     with measure.scratch_directory() as directory, contextlib.ExitStack() as stack:
+        config = Path(directory, "node.toml")
+        config.write_text("".join(f'{name} = "{value}"\n' for name, value in settings.items()))
         for number, address in enumerate(addresses):
-            options = [f"--node-id={number + 1}", f"--bind={address}", f"--http={http[number]}"]
+            options = [f"--config={config}", f"--node-id={number + 1}", f"--bind={address}", f"--http={http[number]}"]
             options += [f"--peer={peer}={other}" for peer, other in enumerate(addresses, 1) if other != address]
             options += [f"--data-dir={directory}/{number}", *(["--initial-leader"] if number == 0 else [])]
             command = [sys.executable, "-m", "octopii", "serve", *options, *more]

@@ -17,7 +17,7 @@ def rows(effort: Effort) -> Iterator[Row]:
     for sync_ms in (2, 10):
         runs = {
             checks: [_waits_ms(checks, sync_ms, pause_ms, count) for pause_ms in _PAUSES_MS]
-            for checks in ("receipts", "majority", "verdicts")
+            for checks in ("verdicts", "receipts", "majority")
         }
         for average in (statistics.median, statistics.mean):
             figures = {checks: [max(average(waits) for waits in each)] for checks, each in runs.items()}

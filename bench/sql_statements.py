@@ -20,6 +20,7 @@ Mode = Literal["locking", "optimistic"]
 MODES: tuple[Mode, ...] = ("locking", "optimistic")
 IN_FLIGHT = 256
 WRITERS = 16
+STATE_MACHINE = "--state-machine=octopii.sql:SqliteStateMachine"
 CREATE = "CREATE TABLE item (id INTEGER PRIMARY KEY, name TEXT)"
 INSERT = "INSERT INTO item (name) VALUES (?)"
 SELECT = "SELECT name FROM item WHERE id = ?"
@@ -35,6 +36,16 @@ LEASE_NOTE = (
 def _plain(path: str, *, synchronous: str) -> Iterator[sqlite3.Connection]:
     with contextlib.closing(sqlite3.connect(path, isolation_level=None)) as db:
         db.executescript(f"PRAGMA journal_mode=wal; PRAGMA synchronous={synchronous}; {CREATE}")
+        yield db
+
+
+@contextlib.contextmanager
+def _with_receipts() -> Iterator[sql.Connection]:
+    with (
+        octopii_cluster.serving(STATE_MACHINE, **octopii_cluster.RECEIPTS) as (address, _),
+        contextlib.closing(sql.connect(address, transactions="locking", isolation_level=None, timeout=60)) as db,
+    ):
+        db.execute(CREATE)
         yield db
 
 
@@ -117,7 +128,7 @@ def rows(effort: Effort) -> Iterator[Row]:
         peer = stack.enter_context(dqlite.running()) if effort.peers and dqlite.build() else None
         if peer is not None:
             peer(CREATE, 1, 1)
-        address, _ = stack.enter_context(octopii_cluster.serving("--state-machine=octopii.sql:SqliteStateMachine"))
+        address, _ = stack.enter_context(octopii_cluster.serving(STATE_MACHINE))
         db = stack.enter_context(contextlib.closing(sql.connect(address, autocommit=True, timeout=60)))
         db.execute(CREATE)
         locking = sql.connect(address, transactions="locking", isolation_level=None, timeout=60)
@@ -126,9 +137,11 @@ def rows(effort: Effort) -> Iterator[Row]:
         stack.callback(leased.close)
         bare = stack.enter_context(_plain(f"{directory}/bare.db", synchronous="off"))
         plain = stack.enter_context(_plain(f"{directory}/plain.db", synchronous="full"))
+        connections = {"octopii, locking": locking, "octopii, optimistic": db, "sqlite3": plain}
+        if effort.peers:
+            connections[f"{octopii_cluster.RECEIPTS_NAME}, locking"] = stack.enter_context(_with_receipts())
 
         def on_one_connection(statement: str, size: int) -> dict[str, Contestant]:
-            connections = {"octopii, locking": locking, "octopii, optimistic": db, "sqlite3": plain}
             runs = {name: partial(_one_by_one, each) for name, each in connections.items()} | {dqlite.NAME: peer}
             return {name: partial(run, statement, few, size) for name, run in runs.items() if run is not None}
 

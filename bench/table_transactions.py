@@ -58,14 +58,14 @@ class _Callers:
 
 
 @contextlib.contextmanager
-def _on_octopii(seconds: float) -> Iterator[dict[str, Contestant]]:
+def _on_octopii(seconds: float, name: str, settings: dict[str, str]) -> Iterator[dict[str, Contestant]]:
     with (
-        octopii_cluster.serving("--state-machine=bench.table_bank:Bank") as (address, _),
+        octopii_cluster.serving("--state-machine=bench.table_bank:Bank", **settings) as (address, _),
         contextlib.closing(_Callers(table_bank.octopii_ways, address)) as callers,
     ):
         yield {
-            "a command": partial(callers.rate, "command", seconds),
-            "a locking SQL transaction": partial(callers.rate, "locking", seconds),
+            f"{name}, a command": partial(callers.rate, "command", seconds),
+            f"{name}, a locking SQL transaction": partial(callers.rate, "locking", seconds),
         }
         with contextlib.closing(sql.connect(address)) as db:
             callers.check(db)
@@ -91,7 +91,9 @@ def rows(effort: Effort) -> Iterator[Row]:
     seconds = SECONDS * effort.share
     with contextlib.ExitStack() as stack:
         conditions = stack.enter_context(delays.preloaded())
-        contestants = stack.enter_context(_on_octopii(seconds))
+        contestants: dict[str, Contestant] = {}
+        for name, settings in octopii_cluster.variants(effort).items():
+            contestants |= stack.enter_context(_on_octopii(seconds, name, settings))
         note = delays.note()
         if effort.peers and postgresql.is_available():
             contestants |= stack.enter_context(_on_postgresql(seconds))
