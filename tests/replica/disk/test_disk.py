@@ -71,6 +71,23 @@ def test_with_every_disk_full_writes_are_refused_and_reads_go_on() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("members", [1, 3])
+def test_reads_go_on_if_the_disks_fill_up_under_writes(members) -> None:
+    """The refusal of writes comes early enough for the receipts of the last commands."""
+    cluster = Cluster(3, members=members)
+    client = cluster.client()
+    for node in cluster.nodes.values():
+        fill(node, 600 * KIB)
+    calls = []
+    while not any(isinstance(each.error, DiskFull) for each in calls):
+        calls.append(client.propose(cluster.name() + b"-" + b"w" * 3000))
+        cluster.world.run(0.004)
+    query = client.query()
+    cluster.wait(query)
+    assert query.error is None
+
+
+@pytest.mark.slow
 def test_a_disk_that_fills_up_to_the_last_byte_breaks_no_node() -> None:
     """If all space is suddenly used, no node stops, and no acknowledged data is lost."""
     for seed in range(5):
