@@ -77,8 +77,9 @@ class Standing(msgspec.Struct, frozen=True):
     - `first_missed` and `last_missed` are the entries from which it lacks the true state, and up to which; 0 if none.
       The first is 1 if the replica has no true state at all, as after it has dropped it.
     - `has_replayed` says that it has run the missed commands with its own program: all, and no cancelled one.
-    - `other_since` is the entry at which another program last became active. It is 0 if none has, or if the replica
-      has had the state of its own program since.
+    - `last_foreign` is the last entry whose effect this replica has left to other members: one that has made another
+      program active, or a missed command. A replay replaces what they have answered up to there. It is 0 if there is no
+      such entry, or if the replica has had the state of its own program since.
     - `is_inherited` says that the state contains no command that this process has run before a program was named.
     - `follows_missed` says that it has crossed the last switch after cancelled, vouched for or pre-copied commands.
     - `hashes` are those of the typed fields after this program has loaded the snapshot of another.
@@ -91,7 +92,7 @@ class Standing(msgspec.Struct, frozen=True):
     first_missed: int = 0
     last_missed: int = 0
     has_replayed: bool = False
-    other_since: int = 0
+    last_foreign: int = 0
     is_inherited: bool = False
     follows_missed: bool = False
     hashes: dict[str, int] = {}
@@ -142,8 +143,8 @@ class ProgramGate:
     def _update(self, standing: Standing) -> None:
         is_own = self.is_own(standing.active.name)
         has_state = is_own and not standing.first_missed
-        other_since = standing.other_since if is_own else standing.active.since
-        self.standing = replace(standing, has_state=has_state, other_since=other_since)
+        last_foreign = standing.last_foreign if is_own else max(standing.last_foreign, standing.active.since)
+        self.standing = replace(standing, has_state=has_state, last_foreign=last_foreign)
         self.is_open = has_state and not (standing.active.held_at or self._cancelled)
 
     def cancel(self, entries: list[range]) -> None:
@@ -186,6 +187,7 @@ class ProgramGate:
             return True
         if self.local is None:
             return not any(index in entries for entries in self._cancelled)
+        self.standing = replace(self.standing, last_foreign=index)
         self._miss(index, is_replayed=self.replays(index))
         return self.standing.has_replayed
 
@@ -262,6 +264,7 @@ class ProgramGate:
 
     def miss_all(self, index: int, *, may_vouch: bool = True) -> None:
         """The state at this entry is not the true one, so only a later snapshot can give the replica that."""
+        self.standing = replace(self.standing, last_foreign=max(self.standing.last_foreign, index))
         for missed in (1, index + 1):
             self._miss(missed, is_replayed=self.replays(index) and may_vouch)
         self.on_dropped()  # `_miss` keeps a first missed entry that is already known

@@ -163,8 +163,9 @@ class Standby:
     @property
     def vouches(self) -> bool:
         """Whether the replay with this program may stand for the state: by a checkpoint, or the operator's word."""
-        if self.standing.other_since > self._catch_up.first_current_index:
-            # The flag and the checkpoint date from the start, and another program has become active since then.
+        if self.standing.last_foreign > self._catch_up.first_current_index:
+            # The option and the checkpoint date from the start of this process. Other members have served since then,
+            # and the operator has not agreed to give up what they have acknowledged.
             return False
         is_confirmed = self._replay.is_alone and not self._replay.is_pending
         return self.standing.has_replayed and (self._node.config.accept_replay or is_confirmed)

@@ -146,6 +146,8 @@ class ContradictionHandler:
         saved = node.directory.checkpoints.newest
         is_ahead = saved is not None and self._pipeline.applied_index < saved.contradicted_at <= node.raft.committed
         served_index = max(map(health.applied_index, serving), default=0)
+        overruled = self._verdicts.overruled
+        logged_at = max(0 if found is None else found.logged_at, 0 if overruled is None else overruled.at)
 
         return RecoveryFacts(
             accepts_replay=node.config.accept_replay,
@@ -155,6 +157,7 @@ class ContradictionHandler:
             is_checking=not self._catch_up.is_done or self._replay.is_pending,
             is_behind=self.is_behind,
             is_from_replay=self._is_from_replay,
+            is_after_catch_up=logged_at > self._catch_up.first_current_index,
             is_between_programs=failure is not None and failure.is_between_programs,
             is_given_up=self._is_given_up(),
             has_joined_later=self._was_empty and has_later_membership,

@@ -8,6 +8,8 @@ or the operator has chosen a state with these settings:
     both                        The leader's state, even in those two cases. But if no member serves, and no other voter
                                 is still halted, they mean the same as `accept_replay` alone.
 
+`accept_replay` gives up only what the log had when the process first caught up.
+
 `contradictions.py` gathers the facts and takes the steps. `apply/remedies.py` explains the choices to the operator.
 """
 
@@ -50,6 +52,8 @@ class RecoveryFacts(msgspec.Struct, frozen=True, kw_only=True):
     """Whether it cannot catch up, because it keeps refusing the leader's snapshot."""
     is_from_replay: bool
     """Whether it has found the difference before it served."""
+    is_after_catch_up: bool
+    """Whether the receipt or the verdict from which it differs was logged after this process had first caught up."""
     is_between_programs: bool
     """Whether it has halted after members ran different programs. A majority does not show which was right."""
     is_given_up: bool
@@ -80,7 +84,7 @@ def decide(event: Event, facts: RecoveryFacts) -> Step:
             return _step_after_receipt(facts)
         case Event.DIFFERS_FROM_VERDICT:
             # Without another member, the state of the verdict may be lost.
-            return Step.SERVE_OWN_STATE if facts.accepts_replay and not facts.has_working_peer else Step.HALT
+            return Step.SERVE_OWN_STATE if _may_give_up(facts) and not facts.has_working_peer else Step.HALT
         case Event.HALTED:
             is_allowed = facts.wants_resync and (facts.accepts_replay or not facts.is_between_programs)
             return Step.TAKE_LEADERS_STATE if is_allowed or facts.has_never_served else Step.HALT
@@ -98,7 +102,7 @@ def _step_after_receipt(facts: RecoveryFacts) -> Step:
     if facts.has_joined_later and facts.has_serving_peer:
         return Step.TAKE_LEADERS_STATE  # a new member has no state to lose, and the hosts may have changed since
 
-    if not (facts.accepts_replay and facts.is_voter) or facts.is_receipt_served:
+    if not (_may_give_up(facts) and facts.is_voter) or facts.is_receipt_served:
         return Step.HALT
     if facts.wants_resync and facts.has_halted_peer:
         # The operator has not restarted all halted voters, so the flags ask for the state of a leader that is down.
@@ -106,6 +110,13 @@ def _step_after_receipt(facts: RecoveryFacts) -> Step:
     if facts.has_serving_peer:
         return Step.WAIT  # that member may still agree with the receipt
     return Step.SERVE_OWN_STATE
+
+
+def _may_give_up(facts: RecoveryFacts) -> bool:
+    """Whether the operator has agreed to replace the acknowledged results from which the node differs."""
+    # A process also replays long after its start, when it has fallen behind or has stood by. The operator could not
+    # know those commands when they set the option.
+    return facts.accepts_replay and not facts.is_after_catch_up
 
 
 def _may_discard_state(facts: RecoveryFacts) -> bool:
