@@ -215,13 +215,20 @@ def test_a_cluster_that_has_skipped_an_entry_still_checks_receipts(tmp_path):
             assert "acknowledged" in tills.wait_for_halt(node)
 
 
+@contextlib.contextmanager
+def halted_applications(directory, **fields):
+    """Like `halted`, but each node is embedded in an application."""
+    with EmbeddedTills(directory) as tills:
+        tills.fields = fields
+        tills.serve(ALL, 100)
+        wait_long(lambda: all(tills.status(node)["digest"]["result_checks"] == "verdicts" for node in ALL))
+        halt_followers(tills)
+        yield tills
+
+
 @pytest.fixture
 def embedded(tmp_path):
-    """Like `halted`, but each node is embedded in an application, without `rolling_deploys`."""
-    with EmbeddedTills(tmp_path) as tills:
-        tills.serve(ALL, 100)
-        wait_long(lambda: all(tills.status(node)["digest"]["result_checks"] == "receipts" for node in ALL))
-        halt_followers(tills)
+    with halted_applications(tmp_path) as tills:
         yield tills
 
 
@@ -239,12 +246,23 @@ def test_embedded_nodes_go_back(embedded):
     assert_survive_a_crash(embedded, [100] * 3, 100)
 
 
-def test_embedded_nodes_finish_a_change_with_the_leader_first(embedded):
-    """The others then take its state."""
-    embedded.serve([1], 90)
+def test_embedded_nodes_finish_a_change_under_a_new_name(embedded):
+    """Only later sales have the new price."""
+    embedded.fields = {"program": "price-90"}
     for node in FOLLOWERS:
-        embedded.serve([node], 90, {"accept_replay": True, "on_divergence": "resync"})
+        embedded.start([node], 90)
+    embedded.wait_until_ready(FOLLOWERS)
+    embedded.serve([1], 90)
     assert_survive_a_crash(embedded, [100] * 3, 90)
+
+
+def test_nodes_without_rolling_deploys_finish_a_change_with_the_leader_first(tmp_path):
+    """The others then take its state."""
+    with halted_applications(tmp_path, rolling_deploys=False) as tills:
+        tills.serve([1], 90)
+        for node in FOLLOWERS:
+            tills.serve([node], 90, {"accept_replay": True, "on_divergence": "resync"})
+        assert_survive_a_crash(tills, [100] * 3, 90)
 
 
 def test_embedded_nodes_choose_the_majority(embedded):

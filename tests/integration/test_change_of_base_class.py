@@ -45,7 +45,9 @@ def can_open(client):
 
 
 @pytest.mark.parametrize(
-    "settings", [{}, {"rolling_deploys": True}, {"rolling_deploys": True, "program": "shop"}], ids=" ".join
+    "settings",
+    [{"rolling_deploys": False}, {"rolling_deploys": True}, {"rolling_deploys": True, "program": "shop"}],
+    ids=["off", "on", "named"],
 )
 def test_refusals_begin_and_end_with_the_last_restart_of_a_rollout(tmp_path, releases, settings):  # noqa: F811
     """No node halts, and no order is lost, although old and new code may apply the same commands."""

@@ -49,7 +49,7 @@ def test_embedded_nodes_roll_and_their_own_calls_work_while_they_stand_by(tmp_pa
     old, new = release(tmp_path), release(tmp_path, "b")
 
     def start(node_id, environment):
-        application = Application(tmp_path, node_id, addresses, environment, rolling_deploys=True)
+        application = Application(tmp_path, node_id, addresses, environment)
         nodes[node_id] = stack.enter_context(contextlib.closing(application))
 
     def replace(node_id):

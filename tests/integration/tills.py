@@ -151,8 +151,14 @@ class Application(Server):
 class EmbeddedTills(Tills):
     """Embedded nodes. In place of options, they take a dictionary with fields of `Config`."""
 
+    def __init__(self, directory):
+        super().__init__(directory)
+        self.fields = {}
+        """Those of every start."""
+
     def spawn(self, node, price, fields=None):
-        config = {"members": list(self.addresses.values()), "bind_addr": self.addresses[node]} | (fields or {})
+        config = {"members": list(self.addresses.values()), "bind_addr": self.addresses[node]}
+        config |= self.fields | (fields or {})
         self.servers[node] = Application(price, config, self.directory / f"node-{node}.log")
         self.servers[node].spawn()
         return self.servers[node]

@@ -111,7 +111,7 @@ def test_the_flag_also_goes_back_while_the_log_names_programs(tmp_path, monkeypa
 
     def sell(code, program, **settings):
         monkeypatch.setattr(description, "code_hash", lambda _: code)
-        with run(tmp_path, program(), rolling_deploys=True, **settings) as node:
+        with run(tmp_path, program(), **settings) as node:
             sold = node.call(program.sell)
             wait_until(lambda: node.status["deploy"]["state"] == "active")
             return sold

@@ -169,7 +169,7 @@ class Rollout(LocalCluster):
 
     def __init__(self, first, directory, **settings):
         self.create = first
-        super().__init__(lambda: self.create(), directory=directory, **{"rolling_deploys": True} | settings)
+        super().__init__(lambda: self.create(), directory=directory, **settings)
 
     def roll(self, create, *node_ids):
         """Restart nodes with a class, each when the one before it is ready."""
@@ -301,7 +301,7 @@ def test_a_standby_that_has_missed_a_value_stops_at_its_snapshot(tmp_path):
 
 def test_members_without_rolling_deploys_take_over_all_at_once(tmp_path):
     """One alone could acknowledge a command that the others reject."""
-    with LocalCluster(directory=tmp_path) as cluster:
+    with LocalCluster(directory=tmp_path, rolling_deploys=False) as cluster:
         cluster.client.kv.put("limit", "10")
         configs = [cluster._config(node_id) for node_id in cluster.addresses]
     with pytest.raises(ConfigError, match="stop all and start each with --renamed-from KvStateMachine"):
@@ -314,15 +314,25 @@ def test_members_without_rolling_deploys_take_over_all_at_once(tmp_path):
         assert [node.call(Stock.add) for node in nodes] == [1, 2, 3]
 
 
+def test_members_take_over_one_by_one_once_they_have_rolling_deploys(tmp_path):
+    """That is the other remedy of the refusal."""
+    with LocalCluster(directory=tmp_path, rolling_deploys=False) as cluster:
+        cluster.client.kv.put("limit", "10")
+        config = cluster._config(1).replace(rolling_deploys=True)
+    with pytest.raises(ConfigError, match="first run KvStateMachine on all members"):
+        BlockingNode(config, Stock()).start()
+    with Rollout(KvStateMachine, tmp_path) as cluster:
+        cluster.roll(Stock, 3, 2, 1)
+        assert cluster.client.call(Stock.add) == 1
+
+
 @pytest.mark.parametrize(("release", "name"), [("1.0", "typed"), ("1.1", "sql-and-keys")])
 def test_the_data_of_a_release_moves_into_a_composite(tmp_path, release, name):
     """Octopii is upgraded first, and the class changes in the next deploy."""
     values, program = unpack_for_use(release, name, "stopped", tmp_path), PROGRAMS[name]
-    with running(program.create, tmp_path, rolling_deploys=True) as cluster:
+    with running(program.create, tmp_path) as cluster:
         wait_until(lambda: all(node.status["deploy"]["active_program"] for node in cluster.nodes.values()))
-    with running(
-        lambda: CompositeStateMachine({"new": Stock, "old": program.create}), tmp_path, rolling_deploys=True
-    ) as cluster:
+    with running(lambda: CompositeStateMachine({"new": Stock, "old": program.create}), tmp_path) as cluster:
         assert (program.read(cluster.leader), cluster.client.call(Stock.add)) == (values, 1)
 
 
@@ -347,7 +357,7 @@ def test_a_killed_default_node_of_a_release_gets_sql(tmp_path, releases, release
     """It keeps the keys in its snapshot and its log. With a value in the default, it refuses."""
     environment = os.environ | releases[release]
     subprocess.run([sys.executable, "-c", OLD_NODE, use], cwd=tmp_path, env=environment, check=True, timeout=60)
-    config = Config(bind_addr="127.0.0.1:0", data_dir=tmp_path / "data", rolling_deploys=True, **FAST_SETTINGS)
+    config = Config(bind_addr="127.0.0.1:0", data_dir=tmp_path / "data", **FAST_SETTINGS)
     if use == "set":
         with pytest.raises(ConfigError, match="commands that no snapshot includes"):
             BlockingNode(config, sql.SqliteStateMachine()).start()

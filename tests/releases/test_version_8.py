@@ -3,8 +3,9 @@
 import pytest
 
 from octopii.wire.entries import ActivateClusterVersion
-from tests.releases.programs_1_7 import Lenient, RefusalsAndInput, Strict
+from tests.releases.programs_1_7 import Lenient, Strict
 from tests.releases.stored import CLUSTER_VERSIONS, load_state, logged, running, unpack
+from tests.support.waiting import wait_until
 
 RELEASES = [release for release, version in CLUSTER_VERSIONS.items() if version >= 8]
 
@@ -25,9 +26,9 @@ def test_refusals_stay_ended(tmp_path, release):
     assert load_state(Lenient, tmp_path / "node-1").program.transactional.activated == ("Calendar",)
 
 
-def test_record_of_rolling_deploys_is_recognised(tmp_path, release):
-    """An empty file keeps the default of `Replicated`, until the setting is False."""
+def test_marker_file_of_rolling_deploys_is_ignored(tmp_path, release):
+    """These releases kept the default of `Replicated` in an empty file. It does not outweigh the setting."""
     unpack(release, "refusals-and-input", "stopped", tmp_path)
     assert len(list(tmp_path.glob("node-?/octopii-rolling-deploys"))) == 3
-    with running(Strict, tmp_path, rolling_deploys=False, **RefusalsAndInput.settings):
-        assert list(tmp_path.glob("node-?/octopii-rolling-deploys")) == []
+    with running(Strict, tmp_path, rolling_deploys=False, log_keep_entries=1000) as cluster:
+        wait_until(lambda: cluster.leader.status["deploy"]["active_program"] == "unnamed")

@@ -36,6 +36,7 @@ class DirectNode:
             storage_id=config.node_id.to_bytes(16, "big"),
             program=describe_program(state_machine, renamed_from=renamed_from),
         )
+        self.applier.state.gate.local = directory.local_program
         self.replica = Replica(
             config, directory, idle_connections(), rng=random.Random(config.node_id), now=0.0, wall=0
         )
@@ -78,7 +79,9 @@ class Direct:
     def is_complete(self) -> bool:
         """Whether all nodes are voters, and the leader accepts calls."""
         leader = self.leader
-        return leader is not None and len(leader.replica.raft.conf_state.voters) == len(self.nodes)
+        if leader is None or leader.replica.deploy.naming.is_awaited:
+            return False
+        return len(leader.replica.raft.conf_state.voters) == len(self.nodes)
 
     def connect(self, one: int, other: int) -> None:
         """Connect two nodes."""

@@ -11,7 +11,7 @@ from octopii.cli.exit_codes import EXIT_FAILED
 from octopii.cli.rollout import is_standby
 
 deploy: Final = typer.Typer(
-    help="Pause and resume commands, for a deploy with --program or without rolling_deploys.",
+    help="Pause and resume commands, for a deploy with one --program name or rolling_deploys = false.",
     no_args_is_help=True,
     add_completion=False,
     rich_markup_mode=None,

@@ -14,8 +14,6 @@ def read_settings(file: Path | None, options: dict[str, Any]) -> Config:
     config = Config.from_toml(file, **options) if file is not None else Config(**options)
     if config.members and "node_id" in options:
         raise ConfigError("with --members, the cluster assigns the ids: remove --node-id", field="node_id")
-    if config.rolling_deploys is None:
-        config = config.replace(rolling_deploys=True)
     return with_own_entry(config, may_choose_bind=file is None and "bind_addr" not in options)
 
 

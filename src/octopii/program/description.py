@@ -10,7 +10,7 @@ from octopii.program.calls import normalize_call
 from octopii.program.cleanup import CleanupCommands
 from octopii.program.code_hash import code_hash, imported_packages
 from octopii.program.shapes import CommandShapes
-from octopii.program.transactional import TransactionalClasses, names_strict_checks
+from octopii.program.transactional import TransactionalClasses
 from octopii.state_machine import StateMachine, find_parts, unwrap
 from octopii.typed import command_table
 from octopii.typed.call_marks import split_checked
@@ -57,11 +57,6 @@ class Program(msgspec.Struct, frozen=True, kw_only=True):
     """The commands that pass while the cluster's memory or disks are full."""
     write_detectors: dict[bytes, Callable[[bytes], bool]] = {}
     """Those of the databases, by the prefix of their part."""
-
-    @property
-    def has_replicated_class(self) -> bool:
-        """Whether the state machine, or a part of it, derives from `Replicated`."""
-        return any(map(names_strict_checks, self.transactional))
 
     def tries_write(self, query: bytes) -> bool:
         """Whether a query is the trial of an SQL write."""

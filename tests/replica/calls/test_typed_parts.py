@@ -27,8 +27,8 @@ class Changed(TypedStateMachine):
 
 
 def started(directory, state_machines):
-    """Return a cluster that has the newest cluster version, as a context manager."""
-    cluster = Direct(directory, state_machines)
+    """Return a cluster that has the newest cluster version, as a context manager. Members with other code apply too."""
+    cluster = Direct(directory, state_machines, rolling_deploys=False)
     for _ in range(10):
         cluster.tick()
     return closing(cluster)

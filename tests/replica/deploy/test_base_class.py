@@ -1,4 +1,4 @@
-"""The refusals of `Replicated` begin and end at one index, and its nodes have `rolling_deploys` where that is safe."""
+"""The refusals of `Replicated` begin and end at one index."""
 
 from dataclasses import dataclass
 from datetime import datetime
@@ -48,7 +48,7 @@ def started(factory, members=3, cluster_version=CLUSTER_VERSION, **settings):
 
 def test_new_cluster_refuses_from_its_first_command():
     """The command is sent before the cluster exists."""
-    assert not accepts(started(Strict))
+    assert not accepts(started(Strict, rolling_deploys=True))
 
 
 @pytest.mark.slow_variants
@@ -123,87 +123,24 @@ def test_restored_cluster_follows_its_own_base_class(before, after):
 # --- rolling_deploys --------------------------------------------------------------------------------------------------
 
 
-def has_setting(cluster):
-    return [bool(node.replica.node.config.rolling_deploys) for node in cluster.nodes.values()]
-
-
-@pytest.mark.slow_variants
-@pytest.mark.parametrize(
-    ("program", "setting", "expected"), [(Strict, None, True), (Strict, False, False), (Lenient, None, False)]
-)
-def test_rolling_deploys_is_the_default_of_a_new_cluster(program, setting, expected):
-    """Only the base class changes the default, and the settings win over it."""
-    cluster = started(program, code="a", rolling_deploys=setting)
-    accepts(cluster)
-    assert bool(active(cluster)) is expected
-
-
 @pytest.mark.slow_variants
 @pytest.mark.parametrize("seconds", [0.6, 0.0, 0.1, 0.2, 0.3, 0.4, 0.5, 0.8, 1.0, 1.5, 2.0])
-def test_rolling_deploys_survives_a_crash_while_the_cluster_begins(seconds):
-    """Otherwise that node would stand by for good."""
-    cluster = started(Strict, code="a")
+def test_program_is_named_after_a_crash_while_the_cluster_begins(seconds):
+    cluster = started(Strict, code="a", rolling_deploys=True)
     cluster.client().propose(Lenient.begin.encode(), timeout=30.0)
     cluster.world.run(seconds)
     for node in cluster.nodes.values():
         node.kill()
         node.start()
     cluster.world.run_until(lambda: states(cluster) == ["active"] * 3)
-    assert has_setting(cluster) == [True] * 3
-
-
-@pytest.mark.slow
-def test_rolling_deploys_stays_in_a_cluster_that_names_a_program():
-    """The setting can go in the deploy that changes the base class."""
-    cluster = started(Lenient, code="a", rolling_deploys=True)
-    accepts(cluster)
-    assert roll(cluster, "b", Strict, rolling_deploys=None) == 0
-    assert roll(cluster, "c", Strict, kills=True) == 0
-    assert active(cluster).startswith("c")
-
-
-@pytest.mark.slow
-def test_rolling_deploys_survives_the_way_back():
-    """Only the setting turns it off again, and then for good."""
-    cluster = started(Strict, code="a")
-    accepts(cluster)
-    assert roll(cluster, "b", Lenient) == 0
-    assert active(cluster).startswith("b")
-    assert roll(cluster, "b", Lenient, rolling_deploys=False) == 0
-    assert roll(cluster, "b", Lenient, rolling_deploys=None) == 0
-    assert has_setting(cluster) == [False] * 3
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("members", [1, 3])
-def test_rolling_deploys_is_the_default_of_a_restored_cluster(members):
-    """That is a new cluster too."""
-    cluster = started(Lenient, members=1)
-    accepts(cluster)
-    take_snapshots(cluster)
-    assert has_setting(restored(create_backup(cluster.leader), Strict, members)) == [True] * members
-
-
-@pytest.mark.slow
-def test_cluster_without_rolling_deploys_logs_steps_that_turn_it_on(caplog):
-    """Afterwards, it needs the setting no more."""
-    cluster = started(Lenient, code="a")
-    accepts(cluster)
-    for node_id in cluster.nodes:
-        change(cluster, node_id, Strict, code="b")
-    assert has_setting(cluster) == [False] * 3
-    assert caplog.text.count("set rolling_deploys=True in their Config") == 3
-    assert roll(cluster, "b", Strict, rolling_deploys=True) == 0
-    cluster.world.run_until(lambda: states(cluster) == ["active"] * 3)
-    assert roll(cluster, "c", Strict, rolling_deploys=None) == 0
-    assert active(cluster).startswith("c")
 
 
 @pytest.mark.slow
 def test_node_that_joins_a_cluster_without_rolling_deploys_does_not_turn_it_on():
     """It names the members that lack the setting."""
-    cluster = started(Lenient, code="a")
+    cluster = started(Lenient, code="a", rolling_deploys=False)
     accepts(cluster)
+    cluster.changes |= {"rolling_deploys": True}
     add_learner(cluster, 4, Strict, "b")
     cluster.world.run(10.0)
     assert accepts(cluster)
@@ -214,30 +151,15 @@ def test_node_that_joins_a_cluster_without_rolling_deploys_does_not_turn_it_on()
 @pytest.mark.slow
 def test_node_that_joins_with_the_same_code_advises_the_setting():
     """The members already run the same code, so only the setting can end the warning."""
-    cluster = started(Lenient, code="a")
+    cluster = started(Strict, code="b", rolling_deploys=False)
     accepts(cluster)
-    for node_id in cluster.nodes:
-        change(cluster, node_id, Strict, code="b")
+    cluster.changes |= {"rolling_deploys": True}
     add_learner(cluster, 4, Strict, "b")
     cluster.world.run(10.0)
-    assert "set rolling_deploys=True on all members" in warnings(cluster, "program")[0]
+    assert "without rolling_deploys=False" in warnings(cluster, "program")[0]
     for node_id in cluster.nodes:
         change(cluster, node_id, Strict, code="b", rolling_deploys=True)
     assert (active(cluster)[:1], warnings(cluster, "program")) == ("b", [])
-
-
-@pytest.mark.slow
-def test_rolling_deploys_survives_a_restart_in_the_middle_of_a_restore():
-    """The node has the results of the backup's commands, and no name yet."""
-    cluster = started(Lenient, members=1)
-    accepts(cluster)
-    take_snapshots(cluster)
-    cluster = restored(create_backup(cluster.leader), Strict)
-    for node in (cluster.nodes[2], cluster.nodes[3]):
-        node.kill()
-    cluster.world.run(2.0)
-    change(cluster, 1, Strict)
-    assert cluster.nodes[1].replica.node.config.rolling_deploys
 
 
 # --- __post_init__ ----------------------------------------------------------------------------------------------------
@@ -281,7 +203,7 @@ def cap(_bank, state):
 
 
 def with_credit(**settings):
-    cluster = started(bank(Replicated, Account), code="a", **settings)
+    cluster = started(bank(Replicated, Account), code="a", **{"rolling_deploys": True} | settings)
     result(cluster, bank(Replicated, Account).open.encode(500))
     cluster.settle()
     return cluster

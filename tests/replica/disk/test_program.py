@@ -33,8 +33,8 @@ def shop(**changes: Any) -> StateMachine:
 
 
 def written(directory: Path, *, snapshot: bool = False) -> Direct:
-    """Return the disk of a stopped node that has applied a call."""
-    cluster = Direct(directory, [Shop()])
+    """Return the disk of a stopped node that has applied a call. Its log does not say which program has done that."""
+    cluster = Direct(directory, [Shop()], rolling_deploys=False)
     cluster.propose([Shop.add.encode("pears", 5)])
     if snapshot:
         cluster.nodes[1].replica.request(ORIGIN, ForceSnapshot(1))
@@ -105,7 +105,7 @@ def test_a_command_that_the_log_holds_cannot_go_nor_change(tmp_path: Path, snaps
 
 def test_a_member_without_a_command_stops_instead_of_losing_calls(tmp_path: Path) -> None:
     """It reports the missing command, and keeps its log until a program has it."""
-    cluster = Direct(tmp_path, [Shop(), Shop(), shop(add=None)])
+    cluster = Direct(tmp_path, [Shop(), Shop(), shop(add=None)], rolling_deploys=False)
     assert cluster.propose([Shop.add.encode("pears", 5)]) == [b"\x05"]
     cluster.tick()  # followers hear of the commit
     replica = cluster.nodes[3].replica
@@ -118,7 +118,7 @@ def test_a_member_without_a_command_stops_instead_of_losing_calls(tmp_path: Path
 
 def test_a_leader_guards_commands_that_it_does_not_have(tmp_path: Path) -> None:
     """Every replica rejects them, even if its program has them. Other calls in the same entry are applied."""
-    cluster = Direct(tmp_path, [shop(add=None), Shop(), Shop()])
+    cluster = Direct(tmp_path, [shop(add=None), Shop(), Shop()], rolling_deploys=False)
     unknown, known = Shop.add.encode("pears", 5), Shop.move.encode("a", "b")
     refused, _, junk = cluster.propose([unknown, known, b"SET a 1"])
     assert "there is no command 'add'" in str(refused)

@@ -15,7 +15,7 @@ AGAINST_RECEIPT: Final = (
     "its data is untouched. Choose a remedy:\n"
     "(1) If an environment variable, a file or a package is missing or has changed, undo that, and restart the node.\n"
     "(2) To keep the change while the leader serves, restart all nodes, the halted ones first, with a new name in "
-    "--program for this deploy only (needs rolling_deploys).\n"
+    "--program for this deploy only.\n"
     "(3) If the leader is wrong and most voters have halted, replace acknowledged results: stop all nodes, start the "
     "halted ones once with --accept-replay, and when they serve, the others once with --on-divergence=resync.\n"
     "(4) If the node halts again, take the serving leader's state: start the node once with --accept-replay "

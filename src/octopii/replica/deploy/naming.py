@@ -62,14 +62,8 @@ class Naming:
         self._catch_up = catch_up
         self._asks: dict[int, bool] = {}  # whether a member had `rolling_deploys` when it last reported
         self._led_since = self._began = node.clock.now  # since when a complete cluster has had a leader
-        self.is_awaited: bool = bool(node.config.rolling_deploys)
+        self.is_awaited: bool = node.config.rolling_deploys
         """Whether this may be a new cluster that is about to name its program."""
-        if node.config.rolling_deploys is None and node.directory.program.has_replicated_class:
-            node.logger.warning(
-                "runs without rolling_deploys, as its cluster has so far, so changed code can halt nodes. When all "
-                "members run this code, set rolling_deploys=True in their Config, and restart them one by one without "
-                "another change. Setting it to False ends this warning"
-            )
 
     @property
     def is_new(self) -> bool:
@@ -149,7 +143,9 @@ class Naming:
         node, local, active = self._node, self._node.directory.local_program, self._standby.standing.active.name
         if not node.config.rolling_deploys:
             return ""
-        if not (local.is_exact or node.config.program):
+        # A node without other members, as in a notebook, has nobody to differ from, and checks its own replay.
+        has_other_members = bool(self._members - {node.config.node_id})
+        if has_other_members and not (local.is_exact or node.config.program):
             return (
                 f"node {node.config.node_id} cannot read the source of its state machine, so the cluster will not "
                 "notice a change of it: give each release its own name with --program (program= when embedded)"
@@ -177,7 +173,11 @@ class Naming:
             return ""
         remedy = "start all members with the same one"
         if any(each.program and not each.wants_name for each in reports.values()):
-            remedy = "set rolling_deploys=True on all members, and restart them one by one without another change"
+            # Before release 2.0, an embedded node could lack the setting without having turned it off.
+            remedy = (
+                "restart the members that lack the setting one by one, with this release of Octopii, without "
+                "rolling_deploys=False, and without another change"
+            )
         return (
             f"the log names no program yet, so a change of commands needs octopii deploy pause: node {own_id} runs "
             f"{own}, but {', '.join(reasons)}; {remedy}" + (f"; {removal_advice(absent[0])}" if absent else "")

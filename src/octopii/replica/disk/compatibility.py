@@ -120,8 +120,8 @@ def check_takeover(
         reason = f"its log has commands that no snapshot includes; start {before}, {_TAKE_SNAPSHOT}"
     elif not (is_alone or is_renamed or was_checked):
         reason = (
-            f"the other members may still run it; first restart all with {before} and rolling deploys, the default of "
-            f"octopii serve (rolling_deploys=True when embedded), or stop all and start each with "
+            f"the other members may still run it; first run {before} on all members, with this release of Octopii and "
+            f"without rolling_deploys=False, or stop all and start each with "
             f'--renamed-from {before} (renamed_from="{before}")'
         )
     else:

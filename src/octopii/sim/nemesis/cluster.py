@@ -60,6 +60,9 @@ def node_config(node_id: int, members: int, **changes: object) -> Config:
         "disk_low_water_bytes": 128 * KIB,
         "entry_cache_bytes": 16 * KIB,
         "max_append_bytes": 8 * KIB,
+        # A simulated node has no hash of its code until it is given a `Release`, so with the default it would warn that
+        # it cannot read its source. Each run of the simulator chooses this setting itself, by its seed or its profile.
+        "rolling_deploys": False,
     }
     return Config(**{**settings, **changes})  # type: ignore[arg-type]
 
