@@ -13,6 +13,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from octopii.program import ProgramName
 from octopii.wire.entries import NameProgram, RenameProgram, SetHold, SetPrecopy, SwitchProgram
 
 
@@ -51,7 +52,7 @@ class LocalProgram(msgspec.Struct, frozen=True):
     snapshot up to entry `diverged_until`, because that may be of a state that the others have outvoted. `was_named`
     says that the node had seen its log name a program before it started. Up to entry `follows_until`, a replay takes
     the effects of a finished pre-copy in place of commands, whichever program they were meant for. `code` is the hash
-    of the code, whatever the name is.
+    of the code, whatever the name is. `has_default_class` says that the user has given the node no state machine.
     """
 
     name: str
@@ -64,6 +65,7 @@ class LocalProgram(msgspec.Struct, frozen=True):
     was_named: bool = False
     follows_until: int = 0
     code: str = ""
+    has_default_class: bool = False
 
     def runs(self, name: str) -> bool:
         """Whether a name in the log stands for this program."""
@@ -204,7 +206,7 @@ class ProgramGate:
         active = self.standing.active
         if isinstance(item, NameProgram):
             if active.name == (item.replaces if isinstance(item, RenameProgram) else "") and not active.held_at:
-                self._activate(ActiveProgram(item.program, index), keeps_state=self.is_own(item.program))
+                self._activate(ActiveProgram(item.program, index), keeps_state=self._shares_state(item.program))
         elif not active.name or (item.since, item.held_at) != (active.since, active.held_at):
             return
         elif isinstance(item, SetHold):
@@ -221,6 +223,16 @@ class ProgramGate:
             self._activate(ActiveProgram(item.program, index, index, item.program), keeps_state=keeps_state)
             if last_command > item.base:
                 self._update(replace(self.standing, has_replayed=False))
+
+    def _shares_state(self, name: str) -> bool:
+        """Whether the state of this replica is also that of the program which the log names at this entry."""
+        if self.is_own(name):
+            return True
+        # Another program may begin with another state, but the default class has the same with every Python. So nodes
+        # for keys, jobs and locks alone can all come back with a new Python, even if they have no snapshot yet.
+        assert self.local is not None
+        has_same_code = bool(self.local.code) and ProgramName.parse(name).code == self.local.code
+        return self.local.has_default_class and has_same_code
 
     def _may_cross(self, item: SwitchProgram) -> bool:
         standing, local = self.standing, self.local
