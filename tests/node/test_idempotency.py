@@ -139,9 +139,9 @@ def test_a_key_is_for_one_part(tmp_path):
 
 
 def test_a_start_checks_the_commands_with_keys_in_the_log(tmp_path):
-    """After a crash, a program without such a command is refused."""
+    """After a crash, a program without such a command is refused, unless the log names the programs."""
     programs = [type("Till", (TypedStateMachine,), {"removed_commands": ("pay", "order")}), Till]
-    with LocalCluster(lambda: programs.pop()(), directory=tmp_path, nodes=1) as cluster:
+    with LocalCluster(lambda: programs.pop()(), directory=tmp_path, nodes=1, rolling_deploys=False) as cluster:
         cluster.client.call(pay("k"))
         cluster.kill(1)
         with pytest.raises(ConfigError, match="command 'pay', which has been removed"):
