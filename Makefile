@@ -61,6 +61,7 @@ PORTABLE := tests/typed tests/package/test_state_machine.py tests/machine_api/te
 	tests/worker/test_attempts.py tests/cli/sql/test_dumps.py tests/node/test_interrupter.py \
 	tests/client/api/test_lock_mistakes.py tests/client/api/test_left_threads.py tests/program \
 	tests/package/test_interpreter.py tests/client/test_first_use_at_exit.py tests/costs/test_counts.py \
+	tests/cli/test_replay_stack.py tests/cli/test_replay_thread.py \
 	tests/node/test_stop_snapshot.py::test_the_interpreter_ends \
 	tests/walrus/test_after_errors.py::test_each_append_is_synced_under_eager_tasks
 # Large cases in these files. They do not depend on the version, and `make integration` runs them once.

@@ -1,10 +1,11 @@
 """The warning about commands that fail in a replay."""
 
-import pytest
-
 from octopii import CommandError, StateMachine
 from octopii.backup.failed_commands import MAX_TEXT_CHARACTERS, FailedCommands
-from octopii.state_machine import ClockDriver
+from octopii.raft import Entry, EntryKind
+from octopii.replica.apply.applier import Applier
+from octopii.replica.apply.work import ApplyWork
+from octopii.wire.entries import CommandBatch, EntryPayload, OpenSession, ReplicatedTime, encode_entry
 
 
 class Failing(StateMachine):
@@ -20,15 +21,20 @@ class Failing(StateMachine):
         pass
 
 
+def apply_item(applier, index, item):
+    entry = Entry(1, index, EntryKind.NORMAL, encode_entry(EntryPayload(ReplicatedTime(), [item])))
+    return applier.run(ApplyWork([entry], {}))
+
+
 def replayed(*entries):
     """Return the failures of these pairs of an index and a command."""
     machine = Failing()
-    driver = ClockDriver(machine)
     failed = FailedCommands(machine)
     for index, command in entries:
-        driver.enter_entry(index, 1, 0.0, 0.0)
-        with pytest.raises((CommandError, ValueError)):
-            failed.apply(command)
+        applier = Applier(machine, timer=float, on_failure=failed.on_failure)
+        (opened,) = apply_item(applier, 1, OpenSession(nonce=b"n", ttl_ns=10**9, max_sessions=1)).opened
+        batch = CommandBatch(session=opened.session, base_sequence=0, acked=0, commands=[command])
+        assert apply_item(applier, index, batch).commands == 1
     return failed
 
 

@@ -5,7 +5,6 @@ or a variable that the nodes had, and the command's writes are then missing. Onl
 """
 
 from octopii.base.log_text import one_line
-from octopii.errors import CommandError
 from octopii.program import call_name
 from octopii.replica.apply.state_machine_errors import exception_text
 from octopii.state_machine import StateMachine
@@ -15,23 +14,17 @@ MAX_TEXT_CHARACTERS = 200
 
 
 class FailedCommands:
-    """Passes commands on to a state machine, and notes those that raise something other than a `CommandError`."""
+    """The commands of a state machine that have raised something other than a `CommandError`."""
 
     def __init__(self, state_machine: StateMachine) -> None:
         self._state_machine = state_machine
         # By index and position, because a replay that cannot follow a deploy begins again.
         self._failures: dict[tuple[int, int], str] = {}
 
-    def apply(self, command: bytes) -> bytes:
-        """Apply a command."""
-        try:
-            return self._state_machine.apply(command)
-        except CommandError:
-            raise
-        except BaseException as error:
-            clock = self._state_machine.clock
-            self._failures[clock.index, clock.octopii_environment.position] = _describe(command, error)
-            raise
+    def on_failure(self, command: bytes, error: BaseException) -> None:
+        """Note the command that has just run."""
+        clock = self._state_machine.clock
+        self._failures[clock.index, clock.octopii_environment.position] = _describe(command, error)
 
     def describe_after(self, checked_index: int) -> str:
         """Return a warning about the failures after the last entry that a receipt confirms; empty if there are none."""
