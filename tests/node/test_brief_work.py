@@ -7,11 +7,11 @@ import pytest
 
 from octopii.jobs.messages import GetJobStatus
 from octopii.machines import KvStateMachine
-from octopii.node.workers import MAX_BRIEF_BYTES, MAX_BRIEF_COMMANDS, MAX_BRIEF_LEASE_KEYS, is_brief
+from octopii.node.workers import MAX_BRIEF_BYTES, MAX_BRIEF_COMMANDS, MAX_BRIEF_LEASE_KEYS, MAX_SHALLOW_BYTES, is_brief
 from octopii.raft import Entry, EntryKind
 from octopii.replica.apply.work import ApplyWork, ObserveWork, QueryWork
 from octopii.store.built_in import BuiltInState
-from octopii.store.messages import CheckReads, EndLeases, GetKey, GetPrefix, KeyChange, PrefixRead, Write, encode
+from octopii.store.messages import CheckReads, EndLeases, GetKey, GetPrefix, KeyChange, PrefixRead, Write, decode_command, encode
 from octopii.store.store import Lease, Store
 from octopii.wire.entries import (
     CommandBatch,
@@ -129,3 +129,15 @@ def test_small_calls_that_touch_many_keys_leave_the_thread_of_the_node_free(octo
         assert list(node.kv.get_prefix("a/")) == ["a/1"]
     assert names
     assert all(name.endswith("-apply") for name in names)
+
+
+def test_a_command_that_may_be_too_deep_for_the_nodes_thread_is_not_brief():
+    """The decoder skips an unknown field by recursion, and the other members do that with more of the stack."""
+    store, plain = BuiltInState().store, put()
+    with_unknown_field = bytes([plain[0] + 1]) + plain[1:] + b"\x91" * MAX_SHALLOW_BYTES + b"\x90"
+    assert decode_command(with_unknown_field) == decode_command(plain)
+    assert not is_brief(work(batch(StoreBatch, with_unknown_field)), store)
+
+
+def test_a_put_of_a_longer_value_is_brief():
+    assert is_brief(work(batch(StoreBatch, put(b"\x91" * MAX_SHALLOW_BYTES))), BuiltInState().store)
