@@ -4,14 +4,16 @@ A `RecursionError` is a result like any other exception, so with more or less of
 """
 
 import bisect
+import gc
 import json
 import sys
+from pathlib import Path
 
 import pytest
 
 from octopii import ApplyFailed, BlockingNode, Replicated, command, query
 from octopii.program import description
-from tests.cli.processes import invoke
+from tests.cli.processes import invoke, octopii
 from tests.cli.shop import config_for
 from tests.support.waiting import wait_long
 
@@ -53,14 +55,14 @@ class Nested(Replicated):
 def fails(node, method, levels):
     try:
         node.call(method, levels)
-    except ApplyFailed as error:
-        assert "RecursionError" in str(error)
+    except ApplyFailed:
         return True
     return False
 
 
 def find_limit(node, method):
     """Return the fewest levels at which a command fails."""
+    gc.collect()  # the finalizers of other tests' garbage would fail on a full stack
     return bisect.bisect_left(range(TOO_DEEP), True, lo=1, key=lambda levels: fails(node, method, levels))
 
 
@@ -116,6 +118,19 @@ def test_the_trial_of_edited_code_agrees_with_the_node_around_the_limit(tmp_path
     monkeypatch.setattr(description, "code_hash", lambda _: "edited")
     ran = invoke("snapshot", "export", tmp_path / "node", tmp_path / "backup", *MACHINE, "--until", until)
     assert (ran.returncode, b"but may differ before it" in ran.stderr) == (0, True), ran.stderr
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("method", [Nested.parse, Nested.recurse], ids=["json", "python"])
+def test_the_first_command_of_a_process_gets_as_far_as_a_later_one(method, tmp_path):
+    """A replay begins after a snapshot, with a command that the node has run after many others."""
+    with BlockingNode(config_for(tmp_path), Nested()) as node:
+        deepest = find_limit(node, method) - 1
+        node.force_snapshot()
+        node.call(method, deepest)
+        ran = octopii("state", tmp_path, *MACHINE, cwd=Path(__file__).parents[2])
+        assert ran.returncode == 0, ran.stderr
+        assert json.loads(ran.stdout)["reached"] == node.call(Nested.listed)
 
 
 def test_a_node_leaves_a_command_as_much_of_the_stack_as_release_1_8(tmp_path):

@@ -35,12 +35,17 @@ class KvStateMachine(machines.KvStateMachine):
 """
 
 
+class UnclosedConnection(sqlite3.Connection):
+    def __del__(self):
+        """Give no warning. Only the connection's own thread could close it, and that has ended."""
+
+
 class Ledger(StateMachine):
     """Only the thread that has opened its connection can use that."""
 
     @cached_property
     def db(self):
-        db = sqlite3.connect(":memory:")
+        db = sqlite3.connect(":memory:", factory=UnclosedConnection)
         db.execute("CREATE TABLE entries (text BLOB)")
         return db
 
@@ -88,13 +93,11 @@ def replay_threads():
     return [each for each in threading.enumerate() if each.name.startswith("octopii-replay")]
 
 
-@pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning")
 def test_a_state_machine_can_use_an_object_that_is_bound_to_its_thread(tmp_path, monkeypatch):
     export_with_trial(tmp_path, monkeypatch)
     assert b"in the snapshot\nin the log\n" in (tmp_path / "backup").read_bytes()
 
 
-@pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning")
 def test_an_export_ends_its_threads(tmp_path, monkeypatch):
     export_with_trial(tmp_path, monkeypatch)
     assert replay_threads() == []

@@ -11,7 +11,17 @@ from octopii.node.workers import MAX_BRIEF_BYTES, MAX_BRIEF_COMMANDS, MAX_BRIEF_
 from octopii.raft import Entry, EntryKind
 from octopii.replica.apply.work import ApplyWork, ObserveWork, QueryWork
 from octopii.store.built_in import BuiltInState
-from octopii.store.messages import CheckReads, EndLeases, GetKey, GetPrefix, KeyChange, PrefixRead, Write, decode_command, encode
+from octopii.store.messages import (
+    CheckReads,
+    EndLeases,
+    GetKey,
+    GetPrefix,
+    KeyChange,
+    PrefixRead,
+    Write,
+    decode_command,
+    encode,
+)
 from octopii.store.store import Lease, Store
 from octopii.wire.entries import (
     CommandBatch,
