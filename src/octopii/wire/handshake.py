@@ -172,6 +172,21 @@ class CommitPoint(msgspec.Struct, array_like=True, frozen=True, gc=False):
     checksum: Number = 0
 
 
+class TermRange(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The entries from `first` to `last` are committed, and have this term. For the other fields, see `CommitPoint`."""
+
+    term: Number
+    first: Number
+    last: Number
+    start: Number = 0
+    checksum: Number = 0
+
+    @property
+    def end(self) -> CommitPoint:
+        """The last of these entries."""
+        return CommitPoint(self.last, self.term, self.start, self.checksum)
+
+
 def hash_names(names: Iterable[str]) -> bytes:
     """Return a member list as `Hello.members` has it. The names themselves might not fit a frame of the handshake."""
     return b"".join(xxh3_64_digest(name.encode()) for name in names)
