@@ -1,14 +1,13 @@
 """A store that is full gets space from pruning, even after a gap, and loses no state of the retention."""
 
 import random
-import re
 
 import msgspec
 import pytest
 
 from octopii.replica.archiving import archiver, layout, uploader
 from tests.replica.archiving.archived_cluster import SHORT_LOG, Archived, add_generations
-from tests.replica.archiving.archives import MemoryStore, catch_up, list_spans
+from tests.replica.archiving.archives import MemoryStore, catch_up, list_spans, remove_proofs
 
 RETENTION_SECONDS = 20.0
 PRUNE_SECONDS = 2.0
@@ -144,13 +143,12 @@ def test_a_history_from_before_a_rollback_is_not_continued_after_a_gap():
 
 
 @pytest.mark.slow
-def test_the_warning_about_histories_too_old_to_compare_names_the_one_to_restore():
+def test_a_leader_finds_its_own_among_histories_that_end_before_its_log():
     archived = Archived(members=1, **SETTINGS)
     roll_back_and_miss_entries(archived)
+    _, own = archived.store.list("")
     archived.write()
-    pattern = r"has several histories .* continues with the history (\S+);"
-    history = re.search(pattern, archived.warnings["archive-gap"])[1]
-    assert archived.restored(store=archived.store.history(history)) == archived.names
+    assert archived.restored(store=archived.store.history(own)) == archived.names
 
 
 @pytest.mark.slow
@@ -158,6 +156,7 @@ def test_a_new_history_keeps_its_name_until_its_snapshot_has_arrived():
     """Otherwise a snapshot whose upload outlasts the next survey would belong to a history that was given up."""
     archived = Archived(members=1, **SETTINGS)
     roll_back_and_miss_entries(archived)
+    remove_proofs(archived.store)
     archived.store.quota = 0
     archived.cluster.wait_for_leader()
     names = set()

@@ -10,6 +10,7 @@ from octopii.replica.archiving import tasks
 from octopii.replica.archiving.lanes import Lane
 from octopii.replica.archiving.layout import Generation, Store
 from octopii.replica.archiving.uploader import GAP, SURVEY_SECONDS, Destination, Phase, Uploader
+from octopii.replica.cluster.histories import HistoryCheck
 from octopii.replica.core.group import Core
 from octopii.replica.deploy.standby import Standby
 from octopii.replica.disk.tasks import RunTask
@@ -41,8 +42,9 @@ MAX_ARRIVALS = 256
 class Archiver:
     """The archive of one replica. It does nothing until the driver has called `connect`."""
 
-    def __init__(self, core: Core, snapshots: SnapshotGroup, standby: Standby) -> None:
+    def __init__(self, core: Core, snapshots: SnapshotGroup, standby: Standby, histories: HistoryCheck) -> None:
         self._core, self._node, self._snapshots, self._standby = core, core.node, snapshots, standby
+        self._histories = histories
         self._to: Destination | None = None
         self._uploader: Uploader | None = None
         self._arrivals: deque[tuple[int, float]] = deque()  # entries up to an index have been applied since a time
@@ -175,7 +177,8 @@ class Archiver:
         for lane in (to.log, to.snapshots, to.pruning):
             lane.reset()
         self._awaited = None
-        self._uploader = Uploader(self._core, self._snapshots.snapshotter, self._standby, to, self._on_event)
+        snapshotter = self._snapshots.snapshotter
+        self._uploader = Uploader(self._core, snapshotter, self._standby, self._histories, to, self._on_event)
 
     def _maybe_prune(self, to: Destination, current: Generation | None) -> None:
         """Prune if that is due. A process may end before then, so it begins with what the archive shows to be old."""
