@@ -59,7 +59,7 @@ def test_new_member_takes_no_time_from_another_history(caplog):
 
 
 @pytest.mark.heavy
-def test_lost_writes_return_only_to_members_that_know_how_the_new_terms_began(caplog):
+def test_member_with_lost_writes_returns_to_members_that_have_caught_up(caplog):
     caplog.set_level("WARNING", "octopii")
     Simulation(seed=873160105, profile="old volumes").run()
     assert "has another history than its leader" in caplog.text

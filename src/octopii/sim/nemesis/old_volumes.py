@@ -5,20 +5,24 @@ others, that is the same as a return to a snapshot, but the history that the run
 """
 
 import random
+from typing import cast
 
 from octopii.replica.apply.work import RestoreWork, Work
 from octopii.replica.cluster.histories import SAVE_SECONDS
 from octopii.sim.checks.invariants import Checker, Violation
 from octopii.sim.filesystem import MemoryFileSystem
-from octopii.sim.nemesis.cluster import REQUEST_TIMEOUT, Cluster, OperatorTask
+from octopii.sim.nemesis.cluster import MAX_VOTERS, REQUEST_TIMEOUT, Cluster, OperatorTask
+from octopii.sim.nemesis.lost_archive import RULE, LostArchive
 from octopii.sim.world.client import SimulatedClient
 from octopii.sim.world.node import Observer, SimulatedNode, World
-from octopii.wire.requests import CompactRequest, Failure, OpenSessionRequest, ReadIndex, Reply
-
-RULE = "another history"
+from octopii.wire.handshake import CommitPoint
+from octopii.wire.requests import CompactRequest, Failure, OpenSessionRequest, ReadIndex, Reply, TransferLeader
 
 NOTICE_TIMEOUT = 10.0
 """Seconds of the quiet phase after which the member must have stopped: enough for a few elections."""
+
+_TRIMMED_ENTRIES = 20
+"""Entries by which the cluster overtakes the lost ones. With most settings, a snapshot then covers their indexes."""
 
 _LOOK_SECONDS = 0.05
 _PROBE = "reader of another history"
@@ -61,7 +65,10 @@ class LostHistory(Observer):
 
 
 def put_back_volumes(cluster: Cluster, node: SimulatedNode, rng: random.Random) -> OperatorTask:
-    """Let `node` return with lost writes once the others have committed new ones. Then the operator replaces it."""
+    """Let `node` return with lost writes once the others have committed new ones. Then the operator replaces it.
+
+    The archive has the lost writes too, and cannot be reached until then.
+    """
     checker = cluster.world.observer
     assert isinstance(checker, Checker)
     others = [each for each in cluster.nodes.values() if each is not node]
@@ -69,7 +76,11 @@ def put_back_volumes(cluster: Cluster, node: SimulatedNode, rng: random.Random) 
     cluster.held_back = node
     for each in (node, *others):
         each.crash()
-    lost_writes = _disk_with_lost_writes(cluster, node, rng)
+    archive = LostArchive()
+    lost_writes, lost_end = _disk_with_lost_writes(cluster, node, archive, rng)
+    archive.freeze()
+    for each in others:
+        archive.attach(each)
 
     def has_moved_on(each: SimulatedNode) -> bool:
         """Whether it knows how its current term began, and that term is a new one."""
@@ -81,23 +92,42 @@ def put_back_volumes(cluster: Cluster, node: SimulatedNode, rng: random.Random) 
             cluster.leader.stop()  # for another term
         yield CompactRequest(0)
         yield 0.3
+    if len(cluster.nodes) < MAX_VOTERS - 1 and rng.random() < 0.7:
+        yield from _overtake(cluster, lost_end)
+        yield from _let_new_member_lead(cluster, archive)
     yield rng.choice((0.0, 0.5, 2.0))
+
     cluster.held_back = None
-    if all(_knows_how_terms_began(each, after=term) for each in others):
-        node.vfs, node.own_observer = lost_writes, LostHistory(cluster)
-        checker.other_histories.add(node.id)
-        cluster.restart(node, node.incarnation)
-        yield from _wait_for_verdict(cluster, node, rng)
-    else:
-        # As leader, such a member may miss the conflict: see `MAX_TERMS`. So the node returns with its own disk.
-        cluster.restart(node, node.incarnation)
+    archive.is_reachable = True
+    node.vfs, node.own_observer = lost_writes, LostHistory(cluster)
+    checker.other_histories.add(node.id)
+    cluster.restart(node, node.incarnation)
+    yield from _wait_for_verdict(cluster, node, rng)
 
 
-def _knows_how_terms_began(member: SimulatedNode, *, after: int) -> bool:
-    """Whether a member knows how each later term began. It may have been down, or have received a snapshot."""
-    later = [each for each in member.replica.directory.checkpoints.history.terms if each.term > after]
-    # The checksum is that of a term's second entry, so a term with one entry has none.
-    return all(each.checksum > 0 or each.start == each.last for each in later)
+def _overtake(cluster: Cluster, lost_end: CommitPoint) -> OperatorTask:
+    """Go on until neither the index nor the term of the cluster gives away that it has lost entries."""
+    while True:
+        leader = cluster.leader
+        if leader is None or leader.stopping or leader.paused:
+            yield _LOOK_SECONDS
+        elif leader.replica.raft.committed <= lost_end.index + _TRIMMED_ENTRIES:
+            yield CompactRequest(0)
+        elif leader.replica.raft.term <= lost_end.term:
+            leader.stop()
+            yield 0.3
+        else:
+            return
+
+
+def _let_new_member_lead(cluster: Cluster, archive: LostArchive) -> OperatorTask:
+    """Get a leader that has seen no earlier term begin: it has caught up from the log, or from a snapshot."""
+    new = cluster.add_node()
+    archive.attach(new)
+    yield from cluster.add_member(new)
+    while new.id in cluster.voters() and cluster.leader is not new:
+        yield TransferLeader(0, new.id)
+        yield _LOOK_SECONDS
 
 
 def _wait_for_verdict(cluster: Cluster, node: SimulatedNode, rng: random.Random) -> OperatorTask:
@@ -113,13 +143,16 @@ def _wait_for_verdict(cluster: Cluster, node: SimulatedNode, rng: random.Random)
         yield _LOOK_SECONDS
 
 
-def _disk_with_lost_writes(cluster: Cluster, kept: SimulatedNode, rng: random.Random) -> MemoryFileSystem:
-    """Run copies of the stopped nodes through some terms and writes, and return the disk of one of them."""
+def _disk_with_lost_writes(
+    cluster: Cluster, kept: SimulatedNode, archive: LostArchive, rng: random.Random
+) -> tuple[MemoryFileSystem, CommitPoint]:
+    """Run copies of the stopped nodes through some terms and writes. Return the disk of one, and its last commit."""
     world = World(rng.getrandbits(32))
     world.run(cluster.world.now - world.now)
     for original in cluster.nodes.values():
         copy = SimulatedNode(world, original.config, state_machine=original.state_machine_factory)
         copy.vfs, copy.release, copy.cluster_version = original.vfs.clone(), original.release, original.cluster_version
+        archive.attach(copy)
         copy.start()
     node = world.nodes[kept.id]
 
@@ -140,10 +173,18 @@ def _disk_with_lost_writes(cluster: Cluster, kept: SimulatedNode, rng: random.Ra
         for each in world.nodes.values():
             each.kill()
             each.start()
+    end = node.replica.cluster.histories.terms[-1].end
+    world.run_until(lambda: any(_archived_index(each) >= end.index for each in world.nodes.values()))
     if rng.random() < 0.5:
         node.stop()
         world.run_until(lambda: not node.up)
     else:
         world.run(0.1)  # for the sync
         node.crash()
-    return node.vfs
+    return node.vfs, end
+
+
+def _archived_index(node: SimulatedNode) -> int:
+    report = node.replica.archiver.report()
+    assert report is not None
+    return cast("int | None", report["index"]) or 0
