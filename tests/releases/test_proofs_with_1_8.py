@@ -5,6 +5,7 @@ from contextlib import closing
 import pytest
 
 from octopii import BlockingClient
+from tests.cli.processes import invoke
 from tests.support.mixed_releases import python, releases, start  # noqa: F401  (a fixture)
 from tests.support.processes import Servers
 from tests.support.waiting import wait_until
@@ -12,10 +13,13 @@ from tests.support.waiting import wait_until
 pytestmark = pytest.mark.integration
 
 
-def run_command(release, *arguments):
-    """Return all that a command of a release prints."""
-    argv = ["octopii", *map(str, arguments)]
-    return python(release, f"import runpy, sys; sys.argv = {argv!r}; runpy.run_module('octopii', run_name='__main__')")
+def export(release, source):
+    """Return the backup that a release exports from an archive or a data directory."""
+    backup = source.with_suffix(".backup")
+    argv = ["octopii", "snapshot", "export", str(source), str(backup)]
+    output = python(release, f"import sys, octopii.cli; sys.argv = {argv!r}; octopii.cli.main()")
+    assert backup.exists(), output
+    return backup.read_bytes()
 
 
 @pytest.mark.timeout(300)
@@ -36,14 +40,13 @@ def test_node_of_1_8_takes_the_snapshots_and_continues_the_archive_of_the_presen
         cluster.wait_until_all_ready()
         assert cluster.servers[3].end() == 0
         write_as_leader(1)
-        run_command(releases["present"], "snapshot", "save", tmp_path / "backup", "--cluster", cluster.addresses[1])
+        assert invoke("snapshot", "create", "--cluster", cluster.addresses[1]).returncode == 0
         start(cluster, 3, releases["1.8"])
-        cluster.servers[1].wait_for_log("sent node 3 a snapshot")
+        cluster.servers[3].wait_for_log("is installing a snapshot")
         cluster.wait_until_all_ready()
         for node_id in (3, 2):
             write_as_leader(node_id)
 
     assert len(list(archive.iterdir())) == 1
-    assert "written by 2" in run_command(releases["1.8"], "state", archive)
-    assert "written by 1" in run_command(releases["1.8"], "state", tmp_path / "backup")
-    assert "written by 2" in run_command(releases["1.8"], "state", tmp_path / "node-2")
+    assert b"written by 2" in export(releases["1.8"], archive)
+    assert b"written by 2" in export(releases["1.8"], tmp_path / "node-2")
