@@ -163,13 +163,15 @@ def split_hashes(hashes: bytes) -> list[bytes]:
 class CommitPoint(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The newest entry that a node knows to be committed; index 0 if it does not tell.
 
-    `start` is the first entry of that term, and `checksum` that of the second. Each is 0 if unknown.
+    `start` is the first entry of that term, and `checksum` that of the second. While the term has only its empty first
+    entry, `earlier_checksum` is the `checksum` of the last term with more. Each is 0 if unknown.
     """
 
     index: Number = 0
     term: Number = 0
     start: Number = 0
     checksum: Number = 0
+    earlier_checksum: Number = 0
 
 
 class TermRange(msgspec.Struct, array_like=True, frozen=True, gc=False):
