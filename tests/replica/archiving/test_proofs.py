@@ -74,9 +74,9 @@ def miss_entries(archived):
     archived.store.broken = set()
 
 
-def rolled_back(end):
+def rolled_back(end, settings=SETTINGS):
     """Return a node that has started from an earlier volume during an outage, and has the term of the lost writes."""
-    archived = Archived(members=1, **SETTINGS)
+    archived = Archived(members=1, **settings)
     archived.write()
     volumes = archived.save_volumes()
     end(archived)
@@ -111,12 +111,13 @@ def test_a_history_with_rolled_back_writes_is_left_alone_after_a_gap(end):
 
 @pytest.mark.slow
 def test_a_snapshot_with_rolled_back_writes_is_left_alone_although_the_log_has_its_term():
-    archived = rolled_back(end_with_snapshot)
+    archived = rolled_back(end_with_snapshot, settings={})
     archived.store.broken = set()
     snapshot = list_spans(archived.store)[-1].generation
     begin_outage(archived)
     while archived.replica.store.last_index() < snapshot.index:
         archived.write(waits=False)
+    restart(archived)  # a leader knows the generations of its own term
     assert archived.replica.store.term(snapshot.index) == snapshot.term
     archived.store.broken = set()
     assert_leaves_history(archived)
@@ -127,12 +128,13 @@ def test_a_history_is_left_alone_if_only_an_earlier_generation_has_the_rolled_ba
     """They were uploaded while the snapshot of the newest generation was on its way."""
     archived = Archived(members=1, **SETTINGS)
     archived.write()
-    add_generations(archived, 1)
+    end_with_snapshot(archived)
     volumes, store = archived.save_volumes(), archived.store
-    earlier, newest = (each.generation.path for each in list_spans(store))
+    *_, earlier, newest = (each.generation.path for each in list_spans(store))
     kept = set(store.files)
     archived.write(3)
     for path in store.files.keys() - kept:
+        assert path.startswith(newest)
         store.files[path.replace(newest, earlier)] = store.files.pop(path)
     begin_outage(archived)
     archived.put_back(volumes)
