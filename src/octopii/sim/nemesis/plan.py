@@ -31,7 +31,7 @@ MAX_MEMBERS = 7
 OMIT_KIND_PROBABILITY = 0.3
 """Probability that a run omits a kind of fault of its profile."""
 
-_RESULT_CHECKS = {5: "verdicts", 6: "majority"}
+_RESULT_CHECKS = {5: "receipts", 6: "majority"}
 """By the seed modulo 7. The other seeds have the default."""
 
 SEED_NAMES = {"corrupt tail": "rot"}
