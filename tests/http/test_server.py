@@ -184,7 +184,7 @@ def test_the_wildcard_of_ipv6_takes_ipv4_too(tmp_path: Path) -> None:
     """As on the node's own port."""
     if not socket.has_dualstack_ipv6():
         pytest.skip("this host has no IPv6")
-    with HttpServer(BlockingNode(Config(data_dir=tmp_path)), "::") as running:
+    with HttpServer(BlockingNode(Config(data_dir=tmp_path)), "::", tls=False) as running:
         assert request(f"http://127.0.0.1:{urlsplit(running.url).port}", "/").status == 200
 
 

@@ -83,7 +83,7 @@ def test_a_star_stands_for_all_interfaces_except_in_http(tmp_path: Path, monkeyp
         if listener == "node":
             asyncio.run(listen())
         else:
-            with HttpServer(BlockingNode(Config(data_dir=tmp_path)), "*"):
+            with HttpServer(BlockingNode(Config(data_dir=tmp_path)), "*", tls=False):
                 pass
     if listener == "node":
         assert asked == ["::" if socket.has_dualstack_ipv6() else "0.0.0.0"]

@@ -39,4 +39,4 @@ def http_server(
         from octopii.http import HttpServer
     except ModuleNotFoundError as error:
         raise ConfigError(f"--http: {error}", field="http") from None
-    return HttpServer(node, host, port, tls=True, insecure_views=insecure_views)
+    return HttpServer(node, host, port, insecure_views=insecure_views)

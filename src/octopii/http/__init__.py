@@ -1,7 +1,7 @@
 """A node over HTTP: probes for load balancers, metrics for Prometheus, and the status for people and programs.
 
     octopii serve --http 127.0.0.1:8001                 beside a node that runs as a process
-    HttpServer(node, port=8001, tls=True)               beside a node in a program without a web server
+    HttpServer(node, port=8001)                         beside a node in a program without a web server
     octopii.http.mount(fastapi_app, "/octopii", node)   in a program that has one
 
 The package needs `pip install 'octopii[http]'`. It calls a node only as a client would.
