@@ -1,6 +1,8 @@
 """`octopii certs`: the files for TLS, their permissions, and errors."""
 
+import errno
 import json
+import os
 import stat
 import subprocess
 from collections.abc import Callable
@@ -13,6 +15,7 @@ from typer.testing import CliRunner
 
 from octopii.cli.certs import certs
 from octopii.net.certificates import read_hosts
+from octopii.walrus.filesystem import RealFileSystem
 from tests.cli.processes import invoke, one_line
 from tests.node.authorities import ODD_NAMES, ROOT, Issued
 from tests.support.processes import OCTOPII, TIMEOUT_SECONDS
@@ -199,3 +202,72 @@ def test_a_renewal_that_cannot_write_keeps_the_certificate(tmp_path: Path) -> No
     assert invoke(*renew).returncode == 0
     assert (tmp_path / "node-1.pem").read_bytes() != earlier
     assert [path.read_bytes() for path in (tmp_path / "replaced").iterdir()] == [earlier]
+
+
+def contents(directory: Path) -> dict[Path, bytes | None]:
+    """Return all files and directories below a directory."""
+    return {path: path.read_bytes() if path.is_file() else None for path in directory.rglob("*")}
+
+
+def fail_once(patch: pytest.MonkeyPatch, function: str, *, call: int, number: int = errno.ENOSPC, owner=os) -> None:
+    """Let one call of a function fail; the first has the number 1."""
+    original, calls = getattr(owner, function), []
+
+    def replacement(*arguments, **options):
+        calls.append(arguments)
+        if len(calls) == call:
+            raise OSError(number, os.strerror(number))
+        return original(*arguments, **options)
+
+    patch.setattr(owner, function, replacement)
+
+
+@pytest.fixture
+def issued(tmp_path: Path) -> Path:
+    """A directory with an authority and two certificates."""
+    for arguments in (["init"], ["issue", "node-1"], ["issue", "node-2"]):
+        invoke("certs", *arguments, "--dir", tmp_path)
+    return tmp_path
+
+
+FULL_DISKS = [
+    *(("init", "new/certs", function, call) for function in ("mkdir", "open", "fsync") for call in (1, 2)),
+    *(("issue client-web", ".", function, call) for function in ("open", "fsync") for call in (1, 2)),
+    *(("renew node-1 node-2", ".", "fsync", call) for call in (1, 2, 3, 4)),
+    *(("renew node-1 node-2", ".", function, 1) for function in ("mkdir", "open", "replace")),
+    *(("revoke node-1", ".", function, 1) for function in ("mkdir", "open", "fsync", "replace")),
+]
+
+
+@pytest.mark.parametrize(("command", "directory", "function", "call"), FULL_DISKS)
+def test_a_full_disk_changes_no_file(issued: Path, command: str, directory: str, function: str, call: int) -> None:
+    """The error has the cause and the remedy, and the remedy works."""
+    arguments, before = ["certs", *command.split(), "--dir", issued / directory], contents(issued)
+    with pytest.MonkeyPatch.context() as patch:
+        fail_once(patch, function, call=call)
+        failed = invoke(*arguments)
+    assert contents(issued) == before
+    assert failed.returncode == 2
+    assert "free some, and repeat the command" in one_line(failed)
+    assert "No space left on device" in one_line(failed)
+    assert invoke(*arguments).returncode == 0
+
+
+@pytest.mark.parametrize(("owner", "function"), [(RealFileSystem, "sync_directory"), (os, "rename")])
+def test_a_revocation_that_fails_after_its_list_keeps_the_key(issued: Path, owner: object, function: str) -> None:
+    """The same command completes it."""
+    revoke = ["certs", "revoke", "node-1", "--dir", issued]
+    with pytest.MonkeyPatch.context() as patch:
+        fail_once(patch, function, call=1, number=errno.EIO, owner=owner)
+        assert "repeat the command" in one_line(invoke(*revoke))
+    assert sorted(path.name for path in issued.glob("node-1.*")) == ["node-1.key", "node-1.pem"]
+    assert invoke(*revoke).returncode == 0
+    assert not list(issued.glob("node-1.*"))
+
+
+def test_a_certificate_whose_key_is_elsewhere_gets_no_other_key(issued: Path) -> None:
+    """`renew` would sign that key, and the holder could not use the result."""
+    (issued / "node-1.key").unlink()
+    before = contents(issued)
+    assert "node-1.pem already exists" in one_line(invoke("certs", "issue", "node-1", "--dir", issued))
+    assert contents(issued) == before

@@ -4,8 +4,10 @@ All files are in one directory: `ca.pem` with the revocation list, `ca.key`, and
 """
 
 import datetime
+import errno
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Annotated, Final, Literal
 
@@ -38,6 +40,8 @@ REPLACED = "replaced"
 
 _MAX_NAME_BYTES = 64  # the limit of a common name in RFC 5280
 
+_NO_ROOM = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
+
 _TOO_MANY_DAYS = "--days is too large: a certificate has to end before the year 10000"
 
 DirectoryOption = Annotated[
@@ -50,38 +54,78 @@ NameArgument = Annotated[
 NamesArgument = Annotated[list[str], typer.Argument(metavar="NAME...", help="Whose certificates.")]
 
 
-def _write(path: Path, data: bytes, *, secret: bool) -> None:
-    """Write a new file. Key files are created readable by their owner only."""
+@contextmanager
+def _writing(path: Path) -> Iterator[None]:
+    """Convert an error of the operating system to one line about `path`, and exit."""
     try:
-        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600 if secret else 0o644)
+        yield
     except FileExistsError:
         fail(f"{path} already exists; remove it first if you want to replace it", EXIT_USAGE)
     except OSError as error:
-        fail(f"cannot write {path}: {error.strerror}", EXIT_USAGE)
-    with os.fdopen(descriptor, "wb") as file:
-        file.write(data)
-        file.flush()
-        os.fsync(file.fileno())
+        cause = f"cannot write {path}: {error.strerror}"
+        if error.errno in _NO_ROOM:
+            fail(f"out of disk space; free some, and repeat the command: {cause}", EXIT_USAGE)
+        fail(f"{cause}; correct that and repeat the command, or choose another --dir", EXIT_USAGE)
 
 
-def _replace(path: Path, data: bytes) -> None:
-    """Write a public file in one step. Nodes and clients may read it at any time, and a failure keeps what it held."""
+@contextmanager
+def _new_file(path: Path, data: bytes, *, secret: bool) -> Iterator[None]:
+    """Write a new file, and delete it if that or the block fails. Only its owner can read a secret file."""
+    # This is outside of `try`: if it fails, a file of that name is not ours to delete.
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600 if secret else 0o644)
+    try:
+        with os.fdopen(descriptor, "wb") as file:
+            file.write(data)
+            file.flush()
+            os.fsync(file.fileno())
+        yield
+    except BaseException:
+        path.unlink()
+        raise
+
+
+@contextmanager
+def _directory(path: Path) -> Iterator[None]:
+    """Create a directory and its parents if they are missing. If the block fails, delete those that are still empty."""
+    missing = [each for each in (path, *path.parents) if not os.path.lexists(each)]
+    try:
+        with _writing(path):
+            if os.path.lexists(path) and not path.is_dir():
+                fail(f"{path} is not a directory; move it away, or choose another --dir", EXIT_USAGE)
+            path.mkdir(parents=True, exist_ok=True)
+        yield
+    except BaseException:
+        for each in missing:
+            with suppress(OSError):
+                each.rmdir()
+        raise
+
+
+@contextmanager
+def _replacement(path: Path, data: bytes) -> Iterator[None]:
+    """Write a public file under another name, and rename it unless the block fails.
+
+    Nodes and clients may read the file at any time, and a failure keeps what it held.
+    """
     from octopii.walrus.filesystem import RealFileSystem
 
-    try:
-        with unfinished_file(path, replace=True) as partial:
-            _write(Path(partial), data, secret=False)
-    except OSError as error:
-        fail(f"cannot write {path}: {error.strerror}", EXIT_USAGE)
-    RealFileSystem().sync_directory(str(path.parent))
+    with _writing(path):
+        with unfinished_file(path, replace=True) as partial, _new_file(Path(partial), data, secret=False):
+            yield
+        RealFileSystem().sync_directory(str(path.parent))
 
 
-def _write_pair(directory: Path, name: str, certificate: bytes, key: bytes, *, as_json: bool) -> None:
-    """Write a certificate and its key, and print their paths."""
-    paths = {"key": directory / f"{name}.key", "certificate": directory / f"{name}.pem"}
-    _write(paths["key"], key, secret=True)
-    _write(paths["certificate"], certificate, secret=False)
-    _print_paths(paths, as_json=as_json)
+def _write_pair(directory: Path, name: str, certificate: bytes, key: bytes) -> dict[str, Path]:
+    """Write a certificate and its key, and return their paths. A failure leaves neither: it would block a retry."""
+    key_path = directory / f"{name}.key"
+    certificate_path = directory / f"{name}.pem"
+    with (
+        _writing(key_path),
+        _new_file(key_path, key, secret=True),
+        _writing(certificate_path),
+        _new_file(certificate_path, certificate, secret=False),
+    ):
+        return {"key": key_path, "certificate": certificate_path}
 
 
 def _print_paths(paths: dict[str, Path], *, as_json: bool) -> None:
@@ -111,11 +155,9 @@ def init(
         certificate, key = create_authority(name=name, now=_now(), days=days)
     except OverflowError:
         fail(_TOO_MANY_DAYS, EXIT_USAGE)
-    try:
-        directory.mkdir(parents=True, exist_ok=True)
-    except OSError as error:
-        fail(f"cannot create the directory {directory}: {error.strerror}; choose another --dir", EXIT_USAGE)
-    _write_pair(directory, "ca", certificate, key, as_json=as_json)
+    with _directory(directory):
+        paths = _write_pair(directory, "ca", certificate, key)
+    _print_paths(paths, as_json=as_json)
 
 
 @certs.command("issue")
@@ -147,7 +189,7 @@ def issue(
         fail("only clients have a role; leave out --role for a node", EXIT_USAGE)
     granted = None if is_node else ClientRole[(role or "write").upper()]
     certificate, key = _sign(directory, name, granted, days=days, hosts=host or ())
-    _write_pair(directory, name, certificate, key, as_json=as_json)
+    _print_paths(_write_pair(directory, name, certificate, key), as_json=as_json)
 
 
 @certs.command("renew")
@@ -165,15 +207,18 @@ def renew(
 
     if "ca" in names:
         fail("the authority cannot be renewed; name the certificates of nodes and clients", EXIT_USAGE)
-    for name in names:
-        path, key = directory / f"{name}.pem", _read(directory / f"{name}.key")
-        earlier = _read_certificate(path)
-        earlier_bytes = _read(path)
-        role = None if is_node_certificate_name(name) else role_from_units(earlier.units)
-        certificate, _ = _sign(directory, name, role, days=days, own_key=key, hosts=read_hosts(earlier_bytes))
-        # The earlier one is still valid, so `revoke` has to find it. It is copied, because it may be in use here.
-        _replace(_path_when_replaced(path), earlier_bytes)
-        _replace(path, certificate)
+    # No file is renamed before all are written, so a full disk renews none. They are renamed in reverse order.
+    with ExitStack() as renames:
+        for name in dict.fromkeys(names):
+            path, key = directory / f"{name}.pem", _read(directory / f"{name}.key")
+            earlier = _read_certificate(path)
+            earlier_bytes = _read(path)
+            role = None if is_node_certificate_name(name) else role_from_units(earlier.units)
+            certificate, _ = _sign(directory, name, role, days=days, own_key=key, hosts=read_hosts(earlier_bytes))
+            renames.enter_context(_directory(directory / REPLACED))
+            renames.enter_context(_replacement(path, certificate))
+            # The earlier one is still valid, so `revoke` has to find it. It is copied, because it may be in use here.
+            renames.enter_context(_replacement(_path_when_replaced(path), earlier_bytes))
     _print_paths({name: directory / f"{name}.pem" for name in names}, as_json=as_json)
 
 
@@ -192,19 +237,23 @@ def revoke(names: NamesArgument, directory: DirectoryOption = Path("certs"), as_
     for name, paths in found.items():
         if not paths:
             fail(f"{directory} has no certificate of {name}", EXIT_USAGE)
-    pems = [path.read_bytes() for paths in found.values() for path in paths]
+    pems = [_read(path) for paths in found.values() for path in paths]
     authority, key = _read_authority(directory)
     try:
         revoked = certificates.revoke(pems, authority=authority, authority_key=key, now=_now())
     except (ValueError, TypeError) as error:
         fail(f"cannot use the authority in {directory}: {error}", EXIT_USAGE)
     path = directory / "ca.pem"
-    _replace(path, revoked)
+    with _directory(directory / REPLACED), _replacement(path, revoked):
+        pass  # all that needs room is written before any certificate is moved, or any key deleted
     for name in names:
-        (directory / f"{name}.key").unlink(missing_ok=True)
         certificate = directory / f"{name}.pem"
         if certificate.exists():
-            certificate.rename(_path_when_replaced(certificate))
+            with _writing(directory / REPLACED):
+                certificate.rename(_path_when_replaced(certificate))
+        key_path = directory / f"{name}.key"
+        with _writing(key_path):
+            key_path.unlink(missing_ok=True)
     _print_paths({"authority": path}, as_json=as_json)
 
 
@@ -244,10 +293,8 @@ def show(directory: DirectoryOption = Path("certs"), as_json: JsonOption = False
 
 
 def _path_when_replaced(path: Path) -> Path:
-    """Return where a certificate is kept once it is no longer in use. Creates that directory."""
-    replaced = path.parent / REPLACED
-    replaced.mkdir(exist_ok=True)
-    return replaced / f"{path.stem}-{_read_certificate(path).serial:x}.pem"
+    """Return where a certificate is kept once it is no longer in use."""
+    return path.parent / REPLACED / f"{path.stem}-{_read_certificate(path).serial:x}.pem"
 
 
 def _issued(directory: Path) -> list[Path]:
