@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import re
 import shutil
 import sys
 from pathlib import Path
@@ -198,5 +199,52 @@ def test_nodes_that_have_all_lost_their_volumes_wait_for_a_restore(pods):
         await pods.start(1)
         assert await pods.settled() == [1, 2, 3]
         assert set((await pods.ask_each(b"GET key")).values()) == {b"saved"}
+
+    asyncio.run(play())
+
+
+async def lose_all_volumes_beside_an_archive(pods: Pods) -> None:
+    """Archive a key, and start the nodes again without their data. Return when all have logged why they wait."""
+    pods.options = ["--archive", "archive"]
+    await pods.start(1, 2, 3)
+    async with Client(pods.names) as client:
+        await retried(client, b"SET key saved")
+        index = await client.read_index()
+
+    async def is_archived() -> bool:
+        statuses = [await pods.status(position) for position in (1, 2, 3)]
+        return any((status["archive"]["index"] or 0) >= index for status in statuses)
+
+    await eventually(is_archived, "the archive has the key")
+    pods.wipe(1, 2, 3)
+    await pods.start(1, 2, 3)
+    reason = "has the data of a cluster, so it creates no empty one"
+    await until(lambda: all(reason in pods.log_of(position) for position in (1, 2, 3)), "all nodes say why they wait")
+
+
+def test_empty_nodes_beside_an_archive_name_a_restore_that_works(pods):
+    """Only the first node needs the option."""
+
+    async def play() -> None:
+        await lose_all_volumes_beside_an_archive(pods)
+        (location,) = re.findall(r"octopii serve --restore (\S+)", (await pods.status(1))["warnings"]["waiting"])
+        await pods.end(1)
+        pods.options += ["--restore", location]
+        await pods.start(1)
+        assert await pods.settled() == [1, 2, 3]
+        assert set((await pods.ask_each(b"GET key")).values()) == {b"saved"}
+
+    asyncio.run(play())
+
+
+def test_empty_nodes_beside_an_archive_begin_without_data_under_another_prefix(pods):
+    """Their data directories can stay."""
+
+    async def play() -> None:
+        await lose_all_volumes_beside_an_archive(pods)
+        await pods.end(1, 2, 3)
+        pods.options = ["--archive", "archive-2"]
+        await pods.start(1, 2, 3)
+        assert await pods.settled() == [1, 2, 3]
 
     asyncio.run(play())

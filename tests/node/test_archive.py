@@ -5,7 +5,7 @@ import shlex
 
 import pytest
 
-from octopii import BlockingNode, ConfigError
+from octopii import BlockingNode, ConfigError, NoLeader
 from octopii.backup.stores import DirectoryStore
 from octopii.node import driver
 from tests.cli.processes import invoke
@@ -70,5 +70,24 @@ def test_a_node_refuses_a_history_as_its_archive(tmp_path):
     ):
         pass
     assert (sorted(archive.rglob("*")), (tmp_path / "new").exists()) == (files, False)
-    with BlockingNode(config_for(tmp_path / "new", archive=archive), Shop()) as node:
+    with BlockingNode(config_for(tmp_path / "old", archive=archive), Shop()) as node:
         wait_long(lambda: node.status["archive"]["index"])
+
+
+def test_an_embedded_node_on_an_empty_volume_tells_its_caller_of_the_archive(tmp_path):
+    """The error names both remedies."""
+    archive = tmp_path / "archive"
+    with BlockingNode(config_for(tmp_path / "lost", archive=archive), Shop()) as node:
+        wait_long(lambda: node.status["archive"]["index"])
+    with BlockingNode(config_for(tmp_path / "empty", archive=archive), Shop()) as node:
+        wait_long(lambda: "creates no empty one" in node.status["warnings"].get("waiting", ""))
+        with pytest.raises(NoLeader, match=f"--restore {archive}.*another prefix"):
+            node.call(Shop.order.options(timeout=0.3), "tea")
+
+
+def test_a_file_that_is_named_like_a_history_does_not_delay_a_first_start(tmp_path):
+    """Such a name may be the hash of anything."""
+    (tmp_path / "archive").mkdir()
+    (tmp_path / "archive" / ("5f" * 16)).touch()
+    with BlockingNode(config_for(tmp_path / "data", archive=tmp_path / "archive"), Shop()) as node:
+        node.call(Shop.order, "tea")

@@ -12,7 +12,8 @@
 6. It accepts calls. Not earlier, so that nothing is ever acknowledged from a single disk.
 
 No empty cluster is created with `allow_bootstrap=False`, or by a node that has ever heard of its cluster: the data may
-only be missing for now. The node keeps that in its data directory. A restore remains possible.
+only be missing for now. The node keeps that in its data directory. Nor is one created beside an archive that has data;
+see `archive_check.py`. A restore remains possible.
 
 If two nodes create a cluster each, only one of them can bring a majority to step 5.
 
@@ -44,6 +45,7 @@ from octopii.raft import (
     Transition,
 )
 from octopii.replica.apply.members import Members, member_address
+from octopii.replica.cluster.archive_check import ArchiveCheck
 from octopii.replica.cluster.peers import Peers
 from octopii.replica.core.apply_pipeline import ApplyPipeline
 from octopii.replica.core.local_node import LocalNode
@@ -174,6 +176,8 @@ class ClusterBootstrap:
         self._knows_cluster = False
         self._needs_all = bool(node.config.members) and not node.directory.identity.is_empty
         self._no_cluster = ""
+        self.archive_check: ArchiveCheck | None = None
+        """Set by the driver while the node is empty and has an archive, unless it is going to restore a backup."""
         self.id_prefix: bytes = b""
         """The node creates and joins only a cluster whose id begins with this."""
         self.declined_cluster: bytes = b""
@@ -226,10 +230,14 @@ class ClusterBootstrap:
                 f"it has heard of a cluster with data from {heard_from}, so it creates no empty one. {remedy}. To "
                 "begin without data, stop all nodes and empty their data directories"
             )
-        return ""
+        return self._archive_prohibition
+
+    @property
+    def _archive_prohibition(self) -> str:
+        return "" if self.archive_check is None else self.archive_check.prohibition
 
     def on_progress(self) -> None:
-        """A node with a member list has come a step closer to a cluster, so it has nothing to report yet."""
+        """The node has learnt something on its way to a cluster. If it still waits later, it logs the new reason."""
         self._waiting_since = self._node.clock.now
 
     def on_peer_disconnected(self, peer: int) -> None:
@@ -301,6 +309,10 @@ class ClusterBootstrap:
 
     def tick(self) -> None:
         """Create the cluster when its peers are ready, and continue adding the initial members."""
+        if self.archive_check is not None:
+            self.archive_check.tick()
+        if self._node.leadership.has_no_cluster and not self._node.config.members:  # `Joining` does this for a list
+            self._node.leadership.waits_for = self._obstacle
         check = self._check
         if check is not None and check.is_ready and not self.prohibition:
             date = self._clock.date_among([self._node.config.node_id, *self._node.config.peers])
@@ -308,6 +320,15 @@ class ClusterBootstrap:
                 self.create(check.initial_members(), date)
         if self._node.leadership.is_leader and not self._is_complete:
             self._add_initial_members()
+
+    @property
+    def _obstacle(self) -> str:
+        """The prohibition that keeps a node with a fixed id waiting; empty if it waits for something else."""
+        if self._check is not None:
+            return "" if self._check.is_superseded else self.prohibition
+        # This node creates no cluster anyway. But unless it is about to be added to one, its initial leader probably
+        # waits because of the same archive, and the advice to start an initial leader would mislead.
+        return "" if self._knows_cluster else self._archive_prohibition
 
     @property
     def waiting_for(self) -> str:
@@ -323,8 +344,8 @@ class ClusterBootstrap:
         who = f"node {config.node_id} does not belong to a cluster yet"
         if config.members:
             return f"{who}: {self._node.leadership.waits_for}"
-        if check is not None and not check.is_superseded and self.prohibition:
-            return f"{who}: {self.prohibition}"
+        if self._obstacle:
+            return f"{who}: {self._obstacle}"
         if check is not None and check.missing and not check.is_superseded:
             missing = ", ".join(f"node {peer} at {config.peers[peer]}" for peer in check.missing)
             return (
@@ -361,7 +382,9 @@ class ClusterBootstrap:
 
     def _joined(self) -> None:
         self._check = None
+        self.archive_check = None
         self._node.leadership.has_no_cluster = False
+        self._node.leadership.waits_for = ""
         self._node.availability.set_no_cluster(None)
         self._peers.admission_changed = True
         self._on_joined()

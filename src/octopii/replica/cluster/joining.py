@@ -272,7 +272,8 @@ class Joining:
                 f"{self._cluster_witness} had data while this node ran, which may be newer than the backup. Start the "
                 "members that have data, or restart this node to restore the backup"
             )
-        if self._bootstrap.prohibition and not self.restores:
+        will_restore = self._will_restore()
+        if self._bootstrap.prohibition and not will_restore:
             return self._bootstrap.prohibition
         missing = [
             f"{name} ({self._failures.get(name, 'no answer yet')})"
@@ -291,7 +292,7 @@ class Joining:
             report = self._reports[name]
             if report.hello.address != name:
                 return f"the node at {name} calls itself {report.hello.address}; correct its address or the list"
-            if not (report.admission.is_free or (report.admission.awaits_backup and self.restores)):
+            if not (report.admission.is_free or (report.admission.awaits_backup and will_restore)):
                 return f"{name} has heard of an existing cluster, or may create no empty one; see its log output"
             if report.hello.members != own_list:
                 return f"{name} has another member list; a new cluster needs the same list, in the same order, on all"
@@ -307,6 +308,13 @@ class Joining:
                 "octopii serve --restore and a copy of that file"
             )
         return ""
+
+    def _will_restore(self) -> bool:
+        """Whether this node or the first one has a backup. During a restore, the others must not ask for one."""
+        first = self._node.config.members[0]
+        if self.restores or first == self._name:
+            return self.restores
+        return first in self._reports and self._reports[first].admission.restores
 
     def _leader_answer(self) -> str:
         """What the cluster that exists has said to this node."""
