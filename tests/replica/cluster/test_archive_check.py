@@ -4,7 +4,7 @@ import pytest
 
 from octopii.node.archive import check_archive
 from octopii.replica.archiving.layout import SNAPSHOT, Generation, history_name
-from octopii.replica.cluster.archive_check import WAIT_SECONDS
+from octopii.replica.cluster.archive_check import RETRY_SECONDS, WAIT_SECONDS
 from octopii.replica.disk.tasks import run_at_once
 from tests.replica.archiving.archives import MemoryStore
 from tests.replica.cluster.member_lists import LONG, A, B, C, listed_cluster, settle, waits_for
@@ -136,20 +136,20 @@ def test_a_store_that_fails_for_a_while_is_asked_again(caplog):
 
 def test_a_slow_store_is_awaited():
     store = MemoryStore(DATA)
-    store.delay = LONG
+    store.delay = 2 * RETRY_SECONDS
     cluster = start_with_fixed_ids(store)
-    cluster.world.run(2 * LONG)
+    cluster.world.run(store.delay + LONG)
     assert REFUSAL in waits_for(cluster.nodes[1])
 
 
-@pytest.mark.parametrize("hangs", [False, True])
-def test_a_first_start_goes_on_without_a_store_that_stays_away(hangs, caplog):
+@pytest.mark.parametrize(("hangs", "seconds"), [(False, RETRY_SECONDS), (True, WAIT_SECONDS)])
+def test_a_first_start_goes_on_without_a_store_that_stays_away(hangs, seconds, caplog):
     """It warns once."""
     cluster = start_with_fixed_ids(failing_store({}, hangs=hangs))
-    cluster.world.run(WAIT_SECONDS - 1)
+    cluster.world.run(seconds - 1)
     assert is_empty(cluster)
     cluster.world.run_until(cluster.is_complete, limit=LONG)
-    assert caplog.text.count("could not read the archive memory for 40 s") == 1
+    assert caplog.text.count("could not read the archive memory") == 1
 
 
 @pytest.mark.slow
@@ -158,7 +158,7 @@ def test_a_result_after_the_wait_counts_while_there_is_no_cluster():
     cluster = Cluster(1, members=2, start=False)
     give_archive([cluster.nodes[1]], store)
     cluster.nodes[1].start()
-    cluster.world.run(WAIT_SECONDS + 1)
+    cluster.world.run(RETRY_SECONDS + 1)
     store.broken.clear()
     cluster.world.run(LONG)
     cluster.nodes[2].start()

@@ -4,7 +4,7 @@ If it has, the nodes have probably lost their volumes. An empty cluster would th
 not exist, and accept writes beside it. So the node takes no part in creating an empty cluster. It still joins a running
 or a restored cluster, and never waits for the archive to do so.
 
-A first start must not depend on the store. If the store fails or hangs for `WAIT_SECONDS`, the node goes on without its
+A first start must not depend on the store. If the store keeps failing, or hangs, the node goes on without its
 result. It keeps asking while it is empty, so a later result counts too.
 """
 
@@ -15,9 +15,12 @@ from typing import Protocol
 
 from octopii.replica.core.local_node import LocalNode
 
+RETRY_SECONDS = 5.0
+"""Seconds for which an empty node waits although its archive fails. The first calls of a new cluster outlast that with
+their default timeout."""
+
 WAIT_SECONDS = 40.0
-"""Seconds that an empty node waits for its archive. A request to a bucket fails after 30 s without a reply, so this
-leaves time to repeat it."""
+"""Seconds that it waits for a first reply. That may be slow, and a bucket fails by itself after 30 s without one."""
 
 
 class Attempts(Protocol):
@@ -40,7 +43,7 @@ class Finding(enum.Enum):
 
     PENDING = enum.auto()
     UNREADABLE = enum.auto()
-    """The store has given no result within `WAIT_SECONDS`."""
+    """The store has given no result in time."""
     EMPTY = enum.auto()
     HAS_DATA = enum.auto()
 
@@ -72,12 +75,12 @@ class ArchiveCheck:
         if self._attempts.is_free:
             self._attempts.start(self._has_data, self._on_result)
         # While this process was stopped, the store had no chance to reply, so that time does not count.
-        is_late = self._node.clock.running_since(self._started) >= WAIT_SECONDS
+        is_late = self._node.clock.running_since(self._started) >= self._patience
         if is_late and self._finding is Finding.PENDING:
             self._node.logger.warning(
-                "could not read the archive %s for %g s (%s), so it may create an empty cluster. If that archive has "
-                "data that you need, stop all nodes, move their data directories away, and run octopii serve --restore",
-                self._location, WAIT_SECONDS, self._failure,
+                "could not read the archive %s (%s), so it may create an empty cluster. If that archive has data that "
+                "you need, stop all nodes, move their data directories away, and run octopii serve --restore",
+                self._location, self._failure,
             )  # fmt: skip
             self._set_finding(Finding.UNREADABLE)
 
@@ -89,6 +92,10 @@ class ArchiveCheck:
         self._on_change()
 
     @property
+    def _patience(self) -> float:
+        return WAIT_SECONDS if self._attempts.error is None else RETRY_SECONDS
+
+    @property
     def _failure(self) -> str:
         return str(self._attempts.error or "no reply yet")
 
@@ -97,7 +104,7 @@ class ArchiveCheck:
         """Why the archive rules out an empty cluster at the moment, and what to do; empty if it does not."""
         if self._finding is Finding.PENDING:
             return (
-                f"it waits up to {WAIT_SECONDS:g} s to learn whether the archive {self._location} has the data of a "
+                f"it waits up to {self._patience:g} s to learn whether the archive {self._location} has the data of a "
                 f"cluster ({self._failure})"
             )
         if self._finding is Finding.HAS_DATA:
