@@ -47,7 +47,7 @@ def overlooking(queue):
 _AGREED = believing(holds_reads=False, holds_commands=False, _agreed_index=math.inf)
 
 _HELD = WAYS_OUT_TESTS.test_result_is_held_until_its_receipt
-_DECLINES = WAYS_OUT_TESTS.test_optional_way_declines_without_a_receipt
+_DECLINES = WAYS_OUT_TESTS.test_shortcut_declines_without_a_receipt
 _JUDGED = WAYS_OUT_TESTS.test_command_is_held_until_its_verdict
 _REPEATED = WAYS_OUT_TESTS.test_read_is_repeated_if_the_state_is_replaced
 _DISCARDED = WAYS_OUT_TESTS.test_command_is_discarded_if_the_state_is_replaced
@@ -67,15 +67,11 @@ _BUGS = {
         _AGREED,
         partial(_HELD, ways.background_query),
     ),
-    "a shortcut without a receipt": (_QUERIES + "admits_at_once", _AGREED, partial(_DECLINES, ways.shortcut)),
-    "a claim without a receipt": (_CLAIMS + "on_applied", _AGREED, partial(_DECLINES, ways.claim)),
+    "a shortcut without a receipt": (_QUERIES + "admits_at_once", _AGREED, _DECLINES),
+    "a claim without a receipt": (_CLAIMS + "on_applied", _AGREED, partial(_HELD, ways.claim)),
     "a snapshot without a receipt": (_SNAPSHOTS + "on_snapshot", _AGREED, partial(_HELD, ways.delayed_snapshot)),
     "a command without a verdict": (_COMMANDS + "on_applied", ignore_verdicts, partial(_JUDGED, ways.command)),
-    "a claim without a verdict": (
-        _CLAIMS + "on_applied",
-        ignore_verdicts,
-        WAYS_OUT_TESTS.test_claim_declines_without_a_verdict,
-    ),
+    "a claim without a verdict": (_CLAIMS + "on_applied", ignore_verdicts, partial(_JUDGED, ways.claim)),
     "a receipt releases no command": (_OWNER + "on_receipts", overlooking("_commands"), partial(_HELD, ways.command)),
     "a receipt releases no query": (_OWNER + "on_receipts", overlooking("queries"), partial(_HELD, ways.query)),
     "a receipt releases no snapshot": (

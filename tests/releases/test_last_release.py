@@ -235,7 +235,7 @@ def small_release(tmp_path):
     """A release without tests, whose interface is `Walrus` and `octopii.sql`. It has the present table of shards."""
     files = {
         "pytest.ini": "[pytest]\naddopts = --disable-plugin-autoload --import-mode=importlib\nmarkers = integration\n",
-        "conftest.py": CONFTEST.format(node_ids=[]),
+        "conftest.py": CONFTEST.format(node_ids=[], reason="USES_INTERNALS"),
         "tests/releases/interfaces/1.0.0/python.txt": "octopii.walrus:Walrus(path)\noctopii.sql:connect()\n",
     }
     for file, text in files.items():

@@ -250,7 +250,8 @@ def test_a_spare_member_needs_no_snapshot(monkeypatch: pytest.MonkeyPatch) -> No
 @pytest.mark.parametrize("sync_ends", [True, False])
 def test_a_follower_acknowledges_before_it_applies(sync_ends: bool) -> None:
     """An append brings an entry and commits the one before. That one waits for the sync, but not for a stalled one."""
-    cluster = Cluster(1, heartbeat_interval=2.0, election_timeout=20.0)
+    # With these checks, each write has exactly one entry.
+    cluster = Cluster(1, heartbeat_interval=2.0, election_timeout=20.0, result_checks="majority")
     world, leader, follower = cluster.world, cluster.wait_for_leader(), cluster.followers[0]
     cluster.followers[1].stop()
     world.conditions.delay = world.conditions.job_time = (0.0001, 0.0001)
