@@ -55,8 +55,8 @@ class Entry(models.Model):
         app_label = "bank"
 
 
-def create() -> int:
-    Entry.objects.create(account_id=random.randint(1, ACCOUNTS), amount=1, note="x" * 50)
+def create(account: int | None = None) -> int:
+    Entry.objects.create(account_id=account or random.randint(1, ACCOUNTS), amount=1, note="x" * 50)
     return 1
 
 
@@ -75,7 +75,7 @@ def transfer(*, takes_lock: bool = False) -> int:
         for account, change in zip(accounts, (-1, 1), strict=True):
             account.balance += change
             account.save(update_fields=["balance"])
-        return create()
+        return create(numbers[0])  # the foreign key to a third account would lock that too, in any order
 
 
 def transfer_in_turn() -> int:
