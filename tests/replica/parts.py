@@ -96,3 +96,8 @@ def applied(index: int, **fields: object) -> ApplyResult:
         failure=None,
     )  # fmt: skip
     return msgspec.structs.replace(result, **fields)
+
+
+def without_terms(manifest):
+    """Stands for `HistoryCheck.add_terms`."""
+    return manifest

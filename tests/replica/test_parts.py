@@ -39,7 +39,7 @@ from octopii.sim.filesystem import MemoryFileSystem
 from octopii.wire import peer_messages, requests
 from octopii.wire.entries import CommandBatch, CompareDigests, EntryItem, EntryPayload, ReplicatedTime
 from octopii.wire.handshake import ConnectionKind, Hello
-from tests.replica.parts import Parts, applied, idle_connections, write_snapshot
+from tests.replica.parts import Parts, applied, idle_connections, without_terms, write_snapshot
 
 MEMBERS = Members(cluster_id=b"c" * 16, by_id={node: Member(f"127.0.0.1:500{node}", b"s" * 16) for node in (1, 2, 3)})
 
@@ -160,7 +160,9 @@ def test_leadership_goes_to_a_member_that_can_lead() -> None:
 
 def snapshotter(parts: Parts, finished: list[tuple[int, str]]) -> Snapshotter:
     """Return the part that takes snapshots."""
-    return Snapshotter(parts.node, parts.pipeline, parts.writer, lambda index, error: finished.append((index, error)))
+    return Snapshotter(
+        parts.node, parts.pipeline, parts.writer, lambda index, error: finished.append((index, error)), without_terms
+    )
 
 
 def test_a_snapshot_is_taken_on_request_and_when_enough_was_applied() -> None:
@@ -179,7 +181,7 @@ def test_a_snapshot_is_taken_on_request_and_when_enough_was_applied() -> None:
 def test_a_leader_has_the_replicas_compared() -> None:
     """It does so once per interval, if new entries were applied."""
     parts, proposed = Parts(digest_interval=5.0), list[EntryItem]()
-    sender = SnapshotSender(parts.node, count(1))
+    sender = SnapshotSender(parts.node, count(1), without_terms)
     part = LeaderMaintenance(parts.node, sender, parts.replicated_clock, proposed.append)
     part.tick()
     part.tick()
@@ -209,7 +211,7 @@ def test_a_diverged_node_asks_the_leader_for_a_snapshot() -> None:
     parts.leadership.leader = 2
     parts.node.connected.add(2)
     detector = DivergenceDetector(parts.node, PeerHealthTable(parts.node), lambda _: None)
-    sender = SnapshotSender(parts.node, count(1))
+    sender = SnapshotSender(parts.node, count(1), without_terms)
     resync = Resync(
         parts.node, detector, parts.pipeline, snapshotter(parts, []), sender, parts.proposals.propose_system
     )
@@ -299,7 +301,12 @@ def admin(parts: Parts) -> Admin:
     """Return the part that handles requests of operators."""
     transfer = LeadershipTransfer(parts.node, parts.health, parts.writer, diverged={}, log_receipt=lambda: True)
     leader_requests = LeaderRequests(
-        parts.node, parts.peers, SnapshotSender(parts.node, count(1)), parts.health, transfer, parts.proposals
+        parts.node,
+        parts.peers,
+        SnapshotSender(parts.node, count(1), without_terms),
+        parts.health,
+        transfer,
+        parts.proposals,
     )
     return Admin(parts.node, iter(range(100)), leader_requests, parts.proposals)
 

@@ -14,7 +14,7 @@ from octopii.wire.entries import CommandErrorResult, Compact, EntryItem
 from tests.replica.cluster.seat_holds import Holds
 from tests.replica.deploys import result, running
 from tests.replica.direct import Direct
-from tests.replica.parts import Parts, applied, write_snapshot
+from tests.replica.parts import Parts, applied, without_terms, write_snapshot
 
 TICK = 0.1
 
@@ -116,7 +116,7 @@ def test_the_state_machine_is_asked_once_per_tick() -> None:
     parts.directory.program = type(parts.directory.program)(has_wakeups=True)  # type: ignore[misc]
     parts.leadership.leader = 1
     part = LeaderMaintenance(
-        parts.node, SnapshotSender(parts.node, iter(range(9))), parts.replicated_clock, proposed.append
+        parts.node, SnapshotSender(parts.node, iter(range(9)), without_terms), parts.replicated_clock, proposed.append
     )
 
     def asks() -> bool:
@@ -141,7 +141,7 @@ def test_a_large_state_in_files_is_not_written_again_for_a_few_entries(uses_scra
     parts = Parts(snapshot_every_entries=2)
     write_snapshot(parts, bytes(100))
     parts.directory.uses_scratch_dir = uses_scratch_dir
-    part = Snapshotter(parts.node, parts.pipeline, parts.writer, lambda _index, _error: None)
+    part = Snapshotter(parts.node, parts.pipeline, parts.writer, lambda _index, _error: None, without_terms)
     taken_at = 0
     for index in range(10, 30):
         parts.pipeline.on_applied(applied(index))

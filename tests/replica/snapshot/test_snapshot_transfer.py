@@ -9,7 +9,7 @@ from octopii.replica.disk.tasks import run_at_once
 from octopii.replica.snapshot.snapshot_transfer import SnapshotReceiver, SnapshotSender
 from octopii.wire import peer_messages
 from octopii.wire.peers import NodeMessage
-from tests.replica.parts import Parts, write_snapshot
+from tests.replica.parts import Parts, without_terms, write_snapshot
 
 CHUNK = 4096
 SIZE = 10 * CHUNK + 1
@@ -24,7 +24,7 @@ class Transfer:
         self.leader = Parts(snapshot_chunk_bytes=CHUNK, snapshot_window_bytes=WINDOW)
         self.follower = Parts()
         self.manifest = write_snapshot(self.leader, bytes(SIZE))
-        self.sender = SnapshotSender(self.leader.node, count(1))
+        self.sender = SnapshotSender(self.leader.node, count(1), without_terms)
         self.receiver = SnapshotReceiver(self.follower.node, lambda _: False, self.follower.writer.write_manifest)
         self.sent: list[NodeMessage] = []
         self.there: list[NodeMessage] = []

@@ -151,8 +151,10 @@ class WaitingClaims:
 
     def on_applied(self, result: ApplyResult) -> None:
         """Pass on what the claims have got, as soon as the result of a command may leave."""
+        if not self.by_worker:  # as on every follower
+            return
         agreement = self._node.agreement
-        for claim, claimed in result.claims if self.by_worker else ():
+        for claim, claimed in result.claims:
             if agreement.holds_commands:
                 agreement.hold_command(partial(self._settle, claim, claimed), partial(self._settle, claim, None))
             else:

@@ -17,6 +17,7 @@ not taken over: if a call was in flight when the old cluster ended, its client l
 
 import shlex
 import struct
+from typing import Protocol
 
 import xxhash
 
@@ -37,12 +38,25 @@ _HEADER = struct.Struct("<8sIIQ")
 
 
 # --- file format ------------------------------------------------------------------------------------------------------
+class Readable(Protocol):
+    """What it takes to read a header: a `File`, or a download."""
+
+    @property
+    def path(self) -> str:
+        """The name in messages."""
+        ...
+
+    def read_at(self, size: int, position: int, /) -> bytes:
+        """Return up to `size` bytes."""
+        ...
+
+
 def encode_header(manifest: bytes) -> bytes:
     """The header of a saved snapshot. `manifest` is encoded, as in a `SnapshotPart`."""
     return _HEADER.pack(MAGIC, VERSION, len(manifest), xxhash.xxh3_64_intdigest(manifest)) + manifest
 
 
-def read_encoded_manifest(file: File) -> tuple[bytes, int]:
+def read_encoded_manifest(file: Readable) -> tuple[bytes, int]:
     """Read the manifest of a saved snapshot and the position of its payload. Raises `CorruptLogError`."""
     path = file.path
     head = file.read_at(_HEADER.size, 0)
@@ -66,7 +80,7 @@ def is_manifest_of_0_1(manifest: bytes) -> bool:
     return manifest.startswith(b"\x8c")
 
 
-def read_header(file: File) -> tuple[SnapshotManifest, int]:
+def read_header(file: Readable) -> tuple[SnapshotManifest, int]:
     """Like `read_encoded_manifest`, and decode it. Raises `UnknownFormatError` for a backup of 0.1."""
     path = file.path
     manifest, start = read_encoded_manifest(file)

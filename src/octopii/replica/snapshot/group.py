@@ -17,15 +17,20 @@ class SnapshotGroup:
     """Creates these parts, and passes events on to them."""
 
     def __init__(
-        self, core: Core, *, replaces_state: Callable[[int], bool], record: Callable[[SnapshotManifest], bool]
+        self,
+        core: Core,
+        *,
+        replaces_state: Callable[[int], bool],
+        record: Callable[[SnapshotManifest], bool],
+        add_terms: Callable[[SnapshotManifest], SnapshotManifest],
     ) -> None:
-        """`SnapshotReceiver` describes the two functions."""
+        """`SnapshotReceiver` describes the first two functions, and `Snapshotter` the third."""
         node, numbers = core.node, core.request_numbers
         self.snapshotter: Final = Snapshotter(
-            node, core.pipeline, core.writer, lambda index, error: self.requests.on_snapshot(index, error)
+            node, core.pipeline, core.writer, lambda index, error: self.requests.on_snapshot(index, error), add_terms
         )
         self.requests: SnapshotRequests = SnapshotRequests(node, core.pipeline, self.snapshotter, numbers)
-        self.sender: Final = SnapshotSender(node, numbers)
+        self.sender: Final = SnapshotSender(node, numbers, add_terms)
         self.receiver: Final = SnapshotReceiver(node, replaces_state, record)
         self.retention: Final = Retention(node, core.pipeline, self.sender)
         self.room: Final = DiskRoom(node, core.pipeline, self.snapshotter, self.receiver, self.retention)
