@@ -160,10 +160,10 @@ Renamed.__name__ = Kept.__name__ = "Shop"
 
 @pytest.mark.slow
 def test_a_rolling_upgrade_loses_no_command(tmp_path: Path) -> None:
-    """After a method was renamed, calls in the log would be rejected. So the first upgraded node does not start."""
+    """Without a switch, the logged calls of a renamed method would be rejected. So the first new node is refused."""
 
     async def play() -> None:
-        async with running(tmp_path, state_machine=Shop) as cluster:
+        async with running(tmp_path, state_machine=Shop, rolling_deploys=False) as cluster:
             leader = await cluster.leader()
             await asyncio.gather(*(leader.call(Shop.mark, f"{number}", number) for number in range(100)))
             await cluster.stop(3)
