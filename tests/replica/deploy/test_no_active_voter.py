@@ -114,6 +114,14 @@ def test_one_node_can_vouch_for_its_replay(accepting):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("is_killed", "count"), [(True, 1), (False, 0)])
+def test_a_switch_warns_only_if_it_accepts_a_replay(is_killed, count, caplog):
+    cluster = started(1)
+    assert restart(cluster, 1, "c", kills=is_killed, accept_replay=True)
+    assert caplog.text.count("gives up what program a has acknowledged") == count
+
+
+@pytest.mark.slow
 def test_a_replay_does_not_count_while_a_voter_has_the_state():
     """A forgotten `accept_replay` rewrites nothing in a rollout."""
     cluster = started()

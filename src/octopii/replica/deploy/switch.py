@@ -252,6 +252,11 @@ class SwitchCoordinator:
             self._cluster.transfer.hand_over(decision.voters, "it does not have the state of the active program")
         elif isinstance(decision, NameProgram | SetPrecopy | SetHold | SwitchProgram):
             self._log(decision)
+            if is_unchecked and not self._node.availability.is_under_dev:  # `octopii dev` says it in its own words
+                self._node.logger.warning(
+                    "has accept_replay, and gives up what program %s has acknowledged since the last snapshot: those "
+                    "commands now have the effects that this node's code gives them", active.name,
+                )  # fmt: skip
             self._repeat_at = self._node.clock.now + self._node.config.election_timeout
             if isinstance(decision, SwitchProgram):
                 self._has_vouched = bool(decision.source)
