@@ -20,6 +20,7 @@ AGAINST_RECEIPT: Final = (
     "halted ones once with --accept-replay, and when they serve, the others once with --on-divergence=resync.\n"
     "(4) If the node halts again, take the serving leader's state: start the node once with --accept-replay "
     "--on-divergence=resync.\n"
+    "If no node serves, first start the former leader with its original code and environment.\n"
     f"{_CAUSES}"
     "See docs/halted-node.md (when embedded, the settings are program, accept_replay and on_divergence)"
 )
