@@ -66,8 +66,12 @@ def test_a_wrong_class_is_refused(directory, tmp_path):
 @pytest.fixture(scope="module")
 def crashed(tmp_path_factory):
     """The directory of a node after an order, a put and `clear`, as a crash leaves it; and as a stop does."""
+    return crash_and_stop(tmp_path_factory)
+
+
+def crash_and_stop(tmp_path_factory, **settings):
     path, copy = tmp_path_factory.mktemp("node"), tmp_path_factory.mktemp("copy")
-    with BlockingNode(config_for(path), Shop()) as node:
+    with BlockingNode(config_for(path, **settings), Shop()) as node:
         node.call(Shop.order.options(idempotency_key="order-1"), "tea")
         node.kv.put("key", b"\xff")
         node.call(Shop.clear)
@@ -121,8 +125,9 @@ def test_the_text_shows_the_arguments_of_jobs(tmp_path):
     assert history(tmp_path)[0]["arguments"][2] == "gaRuYW1lo2Fubg=="
 
 
-def test_other_code_does_not_silently_apply_the_log(crashed, tmp_path, monkeypatch):
+def test_other_code_does_not_silently_apply_the_log(tmp_path_factory, tmp_path, monkeypatch):
     """Without a later snapshot it is refused. With one that has the same state, there is a warning."""
+    crashed = crash_and_stop(tmp_path_factory, rolling_deploys=False)  # a log that names its program allows no other
     until = ("--until", history(crashed[0])[0]["index"])
     assert invoke("state", crashed[0], *MACHINE).returncode == 0
     assert b"warning" not in invoke("snapshot", "export", crashed[1], tmp_path / "a", *MACHINE, *until).stderr
@@ -132,7 +137,7 @@ def test_other_code_does_not_silently_apply_the_log(crashed, tmp_path, monkeypat
         assert "but this is code edited" in one_line(invoke(*words))
     assert state(crashed[0], "--accept-replay") == state(crashed[1]) == {}
     ran = invoke("snapshot", "export", crashed[1], tmp_path / "b", *MACHINE, *until)
-    assert (ran.returncode, b"but may differ before it" in ran.stderr) == (0, True)
+    assert (ran.returncode, b"but may differ before it" in ran.stderr) == (0, True), ran.stderr
 
 
 def test_a_running_node_that_trims_is_not_called_corrupt(tmp_path):

@@ -56,7 +56,7 @@ def test_a_large_call_that_its_client_repeats_is_replicated_once(through: str) -
 @pytest.mark.slow
 def test_a_client_repeats_nothing_while_its_calls_are_answered_in_order() -> None:
     """The last one waits for three request timeouts, but only behind the others."""
-    cluster = slow_cluster(bandwidth=MBIT)
+    cluster = slow_cluster(bandwidth=MBIT, result_checks="receipts")  # or the first receipt follows the last call
     client = cluster.client(limits=patient_limits(1.0))
     cluster.write(client)
     calls = []

@@ -34,7 +34,7 @@ def test_slow_disks_everywhere_cause_no_election(seconds: float) -> None:
     cluster.world.conditions.sync_time = (seconds, 1.05 * seconds)
     client = cluster.client(at=leader.id, limits=LIMITS)
     for _ in range(8):
-        cluster.wait(client.propose(cluster.name(), timeout=4 * seconds))
+        cluster.wait(client.propose(cluster.name(), timeout=8 * seconds))  # for the command and its receipt
     assert all(call.error is None for call in client.calls)
     assert (cluster.leader, leader.replica.raft.term) == (leader, term)
 
@@ -176,7 +176,7 @@ def test_a_slow_sync_without_entries_causes_no_election_among_slow_disks(schedul
 @pytest.mark.slow
 def test_disks_that_were_faster_earlier_cause_no_election():
     """What the followers needed for an entry counts only until the leader has that entry on disk."""
-    cluster = slow_cluster()
+    cluster = slow_cluster(result_checks="receipts")  # so that a write has one slow sync
     leader, client = idle_leader(cluster)
     term = leader.replica.raft.term
     leader.sync_time = (1.0, 1.0)

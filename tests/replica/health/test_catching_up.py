@@ -206,7 +206,7 @@ def test_node_that_falls_further_behind_is_sick(absence):
 
 def test_slow_node_that_keeps_up_is_sick_soon_after_it_has_caught_up():
     """Its waits are shorter than the time that it has lost."""
-    busy = BusyCluster(pause=0.8)
+    busy = BusyCluster(pause=1.2)  # each call takes it 0.6 s, with the receipt
     node = busy.cluster.followers[0]
     node.slow_apply = 0.3
     partition(busy, node, 3)
