@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from octopii.errors import BadCertificate, RefusedError, RemovedNode, WipedNode, WrongCluster
-from octopii.version import __version__
+from octopii.version import BASE_VERSION, __version__
 from octopii.wire.frames import (
     MAX_HANDSHAKE_FRAME_BYTES,
     CorruptFrame,
@@ -33,6 +33,7 @@ from octopii.wire.handshake import (
     NodeBusy,
     Refusal,
     RefusalKind,
+    SharedSettings,
     check_hello,
     client_handshake,
     decode_hello,
@@ -403,6 +404,36 @@ def test_octopii_0_1_is_refused_with_both_versions(dialer, kind):
     assert isinstance(own.error, RefusedError)
     assert f"node 1 runs Octopii {__version__} and cannot talk to Octopii 0.1" in str(own.error)
     assert sent.endswith(encode_frame(FrameType.REFUSAL, encode_refusal(Refusal(RefusalKind.OTHER, str(own.error), 1))))
+
+
+def node_of_version(node_id, cluster_version):
+    return node(node_id, settings=SharedSettings(1.0, 0.1, *[1000] * 7, cluster_version=cluster_version))
+
+
+@pytest.mark.parametrize("old_dials", [False, True])
+@pytest.mark.parametrize(("cluster_version", "release"), [(0, "1.0 or 1.1"), (3, "1.2"), (8, "1.7")])
+def test_a_node_before_1_8_is_refused_with_both_ways_out(old_dials, cluster_version, release):
+    own = Handshake(node_of_version(1, BASE_VERSION), admit, dialer=not old_dials)
+    hello = encode_hello(node_of_version(2, cluster_version))
+    sent = own.receive(PREFACE + encode_frame(FrameType.HELLO if old_dials else FrameType.WELCOME, hello))
+    assert str(own.error) == (
+        f"node 1 runs Octopii {__version__} and cannot talk to node 2, which runs Octopii {release}: upgrade the "
+        "cluster to 1.8 first, or stop all nodes and upgrade them together; see docs/upgrade.md"
+    )
+    assert sent.endswith(encode_frame(FrameType.REFUSAL, encode_refusal(Refusal(RefusalKind.OTHER, str(own.error), 1))))
+
+
+@pytest.mark.parametrize(("cluster_version", "is_admitted"), [(8, False), (9, True), (10, True)])
+def test_a_client_needs_a_node_of_1_8_or_later(cluster_version, is_admitted):
+    client = client_handshake(b"", uses_tls=False, certificate=None)
+    run(client, Handshake(node_of_version(1, cluster_version), admit, dialer=False))
+    assert (client.error is None) == is_admitted
+
+
+def test_the_hello_of_a_client_names_its_release():
+    acceptor = Handshake(node(1), admit, dialer=False)
+    run(client_handshake(b"", uses_tls=False, certificate=None), acceptor)
+    assert acceptor.peer.release == __version__
 
 
 @pytest.mark.parametrize("address", ["", "h" * 200 + ":5001"])
