@@ -193,9 +193,9 @@ def test_the_path_to_production_comes_first_in_the_navigation() -> None:
 
 
 def test_every_page_is_in_the_navigation() -> None:
-    """docs/index.md lists every page of docs/, so that readers find it. An orphan only points to another page."""
+    """docs/index.md lists every page of docs/, so that readers find it."""
     listed = (ROOT / "docs/index.md").read_text(encoding="utf-8").splitlines()
-    pages = {page.stem for page in ROOT.glob("docs/*.md") if "\norphan: true\n" not in page.read_text(encoding="utf-8")}
+    pages = {page.stem for page in ROOT.glob("docs/*.md")}
     assert pages - {"index", "README", *listed} == set()
 
 
