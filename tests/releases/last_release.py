@@ -65,6 +65,12 @@ LEFT_OUT = (
     "--deselect=tests/cli/test_archive.py::test_a_corrupt_snapshot_is_named",
 )
 
+MOVED_IMPORTS = (
+    ("tests/conftest.py", "from octopii.compat import deprecation", "from octopii.base import warn as deprecation"),
+)
+"""Support files of the release that import an internal module which has moved, with the old line and the new one.
+No test could run without these files. Empty this when you add a release to `COMMITS`."""
+
 OPTIONS = ("-n", "3", "--dist=worksteal", "-m", "not heavy", "--randomly-seed=1", "--timeout=900", *LEFT_OUT)
 """The arguments of the command come later, and so override these options."""
 
@@ -84,6 +90,15 @@ def check_installation(directory, source):
             f"{sys.executable} imports {found or 'no Octopii'} instead of the package in {source}; "
             "run `make install` in this clone, and use its .venv/bin/python"
         )
+
+
+def follow_moves(directory):
+    """Correct the imports of `MOVED_IMPORTS` in the release's files."""
+    for name, old, new in MOVED_IMPORTS:
+        text = (directory / name).read_text(encoding="utf-8")
+        if old not in text:
+            sys.exit(f"{name} has no line {old!r}; correct MOVED_IMPORTS in tests/releases/last_release.py")
+        (directory / name).write_text(text.replace(old, new), encoding="utf-8")
 
 
 def find_files(directory, *patterns):
@@ -130,6 +145,7 @@ def main(arguments):
             sys.exit(str(error))
 
         (directory / "src").mkdir()  # a test of the Dockerfile checks that all that it copies exists
+        follow_moves(directory)
         check_installation(directory, ROOT / "src")
         print(f"running the tests of release {LAST_RELEASE} against {ROOT / 'src'}", flush=True)
         return run_tests(directory, SELECTION, [*OPTIONS, *arguments], PUBLIC_SELECTION)

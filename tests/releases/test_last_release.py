@@ -8,7 +8,15 @@ import pytest
 from tests.releases.accepted_failures import ACCEPTED, AcceptedFailure, Reason
 from tests.releases.commits import COMMITS, LAST_RELEASE, ROOT, unpack_without_source
 from tests.releases.history import require_history
-from tests.releases.last_release import OPTIONS, PUBLIC_SELECTION, SELECTION, check_installation, find_files, run_tests
+from tests.releases.last_release import (
+    OPTIONS,
+    PUBLIC_SELECTION,
+    SELECTION,
+    check_installation,
+    find_files,
+    follow_moves,
+    run_tests,
+)
 from tests.releases.public_tests import find_public_tests
 
 OLD_TESTS = """
@@ -219,6 +227,7 @@ def last_release(tmp_path):
     for release in COMMITS:
         require_history(release)
     unpack_without_source(LAST_RELEASE, tmp_path)
+    follow_moves(tmp_path)
     return tmp_path
 
 
