@@ -6,7 +6,7 @@ one. It takes no DER, wants the holder's certificate first, and asks the termina
 
 import base64
 import binascii
-import codecs
+import io
 import os
 import re
 import ssl
@@ -15,6 +15,8 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import datetime
 from typing import NamedTuple
+
+from octopii.base.text import open_text
 
 MAX_FILE_BYTES = 16 << 20
 """Maximum bytes of a file. All public authorities together take 0.2 MiB, and a revoked certificate about 50 bytes."""
@@ -101,12 +103,12 @@ def read_limited(path: str | os.PathLike[str]) -> bytes:
 
 def parse(data: bytes) -> list[Block]:
     """Return the blocks of PEM, of DER, or of either in Base64, as in a secret of Kubernetes. Raises `ValueError`."""
-    is_utf_16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    text = data.decode("utf-16" if is_utf_16 else "utf-8-sig", errors="replace")
+    # Undecodable bytes are no error here: the file may be DER, or have comments in Latin-1 between its blocks.
+    text = open_text(io.BytesIO(data)).read()
     if _BEGIN not in text:
         with suppress(ValueError):
             data = _decode_base64(text)
-            text = data.decode(errors="replace")
+            text = open_text(io.BytesIO(data)).read()
     if _BEGIN not in text:
         return [Block(_label_from_der(data), data)]
     found = _BLOCK.findall(text)

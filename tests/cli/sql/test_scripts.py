@@ -14,9 +14,9 @@ from tests.cli.processes import one_line
 from tests.cli.sql.databases import Shell
 
 
-def parse(data: bytes, **options: str) -> list[Piece]:
+def parse(data: bytes) -> list[Piece]:
     """Return the pieces of a file."""
-    return list(ScriptParser("a.sql").parse(read_lines(io.BytesIO(data), "a.sql", **options)))
+    return list(ScriptParser("a.sql").parse(read_lines(io.BytesIO(data), "a.sql")))
 
 
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
@@ -26,7 +26,7 @@ def test_encodings_and_line_ends(end: str) -> None:
     expected = [(".mode csv", 1), (f"SELECT 'é😀{end}.b';", 4), (".tables", 7), ("SELECT 2", 8)]
     for encoding in ("utf-8", "utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"):
         assert parse(f"\ufeff{text}".encode(encoding)) == expected
-        assert "32" in encoding or parse(text.encode(encoding)) == expected
+        assert parse(text.encode(encoding)) == expected
 
 
 @pytest.mark.parametrize(
@@ -34,7 +34,7 @@ def test_encodings_and_line_ends(end: str) -> None:
     [
         ("SELECT 1;\nSELECT 'é';".encode("cp1252"), "a.sql, line 2, column 9: the text is not UTF-8"),
         ("SELECT 1;\nSELECT '\ud800';".encode("utf-16", "surrogatepass"), "line 2, column 9"),
-        ("SELECT 1;\nSELECT 2;".encode("utf-16")[:-1], "line 2: the script is cut off"),
+        ("SELECT 1;\nSELECT 2;".encode("utf-16")[:-1], "line 2, column 9: .* cut off; save the script as UTF-8"),
         (b"SELECT 'a\0';", "line 1, column 10: SQL cannot contain the character NUL"),
         (b"SQLite format 3\0\x10", "load it with .restore"),
         (b"SELECT 1;\nSELECT 'open\n" + b"SELECT 2;\n" * 20, "line 2: the line or statement has more than 100 "),
@@ -49,10 +49,10 @@ def test_what_is_no_script_is_refused(data: bytes, message: str, monkeypatch: py
     assert len(parse(b"SELECT 1; SELECT\n" + b"2; SELECT\n" * 50 + b"3")) == 52
 
 
-def test_standard_input_may_have_the_encoding_of_the_locale() -> None:
-    """UTF-8 is still recognised."""
-    data = "SELECT 'é';\n".encode("latin-1") + "SELECT 'é';".encode()
-    assert [piece.text for piece in parse(data, other_encoding="latin-1")] == ["SELECT 'é';"] * 2
+def test_scripts_may_be_joined_with_their_byte_order_marks() -> None:
+    """The second mark does not hide a dot command."""
+    for encoding in ("utf-8-sig", "utf-16", "utf-32"):
+        assert parse(".tables\n".encode(encoding) * 2) == [(".tables", 1), (".tables", 2)]
 
 
 def test_errors_name_their_line(shell: Shell, tmp_path: Path) -> None:

@@ -1,24 +1,17 @@
 """Decodes a script, and splits it into statements and dot commands. Line ends within quotes stay as they are."""
 
-import codecs
-import io
 import re
 from collections.abc import Iterable, Iterator
-from typing import BinaryIO, Final, NamedTuple, cast
+from typing import BinaryIO, Final, NamedTuple
 
+from octopii.base.text import UNDECODABLE, open_text
 from octopii.errors import ConfigError
 from octopii.sql.tokens import StatementSplitter, strip_leading_comments
 
 MAX_PENDING_CHARACTERS = 64 << 20
 """Maximum length of a line or statement, so that a quote that is never closed does not fill the memory."""
 
-_BYTE_ORDER_MARKS: Final = (
-    (codecs.BOM_UTF32_LE, "utf-32-le"),  # before that of UTF-16, with which it begins
-    (codecs.BOM_UTF32_BE, "utf-32-be"),
-    (codecs.BOM_UTF16_LE, "utf-16-le"),
-    (codecs.BOM_UTF16_BE, "utf-16-be"),
-)
-_UNREADABLE: Final = re.compile(r"[\0\ud800-\udfff]")
+_UNREADABLE: Final = re.compile(rf"\0|{UNDECODABLE.pattern}")
 _LINE_END: Final = re.compile(r"\r\n?|\n")
 
 
@@ -38,35 +31,15 @@ def place(source: str, line: int) -> str:
     return f"{source}, line {line}" if source else f"line {line}"
 
 
-def read_lines(file: BinaryIO, source: str, *, other_encoding: str = "utf-8") -> Iterator[str]:
-    """Yield the lines of UTF-8, UTF-16 or UTF-32 with their ends. Raises `ConfigError`.
-
-    A line that is not valid UTF-8 may be in `other_encoding`. Bytes that are neither become lone surrogates.
-    """
-    data = io.BufferedReader(cast(io.RawIOBase, getattr(file, "raw", file)))
-    head = data.peek(16)
-    if head.startswith(b"SQLite format 3\0"):
-        raise ConfigError(f"{source or 'the input'} is a database, not a script; load it with .restore FILE")
-    encoding = _detect_encoding(head)
-    errors = "surrogateescape" if encoding == "utf-8" else "surrogatepass"
-    number = 1
-    with io.TextIOWrapper(data, encoding, errors, newline="") as text:
-        try:
-            while line := text.readline(MAX_PENDING_CHARACTERS + 1):
-                if encoding == "utf-8" and not line.isascii() and _UNREADABLE.search(line):
-                    line = line.encode(encoding, errors).decode(other_encoding, errors)
-                yield line
-                number += 1
-        except UnicodeDecodeError as error:
-            raise ConfigError(f"{place(source, number)}: the script is cut off or corrupt: {error}") from None
-
-
-def _detect_encoding(head: bytes) -> str:
-    for mark, encoding in _BYTE_ORDER_MARKS:
-        if head.startswith(mark):
-            return encoding
-    # Without a mark: a script begins with a character of ASCII.
-    return {0: "utf-16-be", 1: "utf-16-le"}.get(head.find(0), "utf-8")
+def read_lines(file: BinaryIO, source: str) -> Iterator[str]:
+    """Yield the lines of a script with their ends. Raises `ConfigError` for a database."""
+    with open_text(file) as text:
+        line = text.readline(MAX_PENDING_CHARACTERS + 1)
+        if line.startswith("SQLite format 3\0"):
+            raise ConfigError(f"{source or 'the input'} is a database, not a script; load it with .restore FILE")
+        while line:
+            yield line
+            line = text.readline(MAX_PENDING_CHARACTERS + 1)
 
 
 class ScriptParser:
@@ -120,6 +93,6 @@ class ScriptParser:
             if found[0] == "\0":
                 raise ConfigError(f"{where}: SQL cannot contain the character NUL; write char(0)")
             raise ConfigError(
-                f"{where}: the text is not UTF-8 or UTF-16; convert the script, for example with "
+                f"{where}: the text is not UTF-8, or is cut off; save the script as UTF-8, for example with "
                 "iconv -f WINDOWS-1252 -t UTF-8"
             )
