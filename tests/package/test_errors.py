@@ -1,5 +1,7 @@
 """Errors say whether a retry can help, and a halt or a pause has an exception of its own on every path."""
 
+import ast
+import importlib
 import sqlite3
 import threading
 from contextlib import ExitStack, suppress
@@ -51,6 +53,26 @@ def test_only_errors_that_pass_by_themselves_are_retryable():
         *("LockTimeout", "LockUnavailable", "OverloadTimeout"),
     }
     assert all(issubclass(PUBLIC[name], NotApplied) for name in retryable)
+
+
+def _with_subclasses(kind):
+    return {kind}.union(*map(_with_subclasses, kind.__subclasses__()))
+
+
+def test_every_exception_belongs_to_at_most_one_outcome():
+    """Otherwise the order of a caller's handlers decides what it believes. Private classes count too.
+
+    `OverloadTimeout` was not applied, and its second outcome only makes a caller more careful.
+    """
+    source = ROOT / "src"
+    for path in (source / "octopii").rglob("*.py"):
+        classes = [node for node in ast.walk(ast.parse(path.read_bytes())) if isinstance(node, ast.ClassDef)]
+        if any(len(each.bases) > 1 for each in classes):  # only these can join two outcomes
+            importlib.import_module(".".join(path.relative_to(source).with_suffix("").parts))
+    outcomes = (NotApplied, errors.OutcomeUnknown, errors.Rejected, errors.ResultNotKept)
+    ours = {kind for kind in _with_subclasses(OctopiiError) if kind.__module__.startswith("octopii.")}
+    ambiguous = {kind for kind in ours if sum(issubclass(kind, outcome) for outcome in outcomes) > 1}
+    assert ambiguous == {errors.OverloadTimeout}
 
 
 def test_the_reference_has_every_exception_once():
