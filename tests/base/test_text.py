@@ -7,14 +7,9 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from octopii import Config, ConfigError
-from octopii.base.text import UNDECODABLE, open_text
+from octopii.base.text import UNDECODABLE, decode_text, open_text
 
 ENCODINGS = ["utf-8", "utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"]
-
-
-def decode(data):
-    with open_text(io.BytesIO(data)) as text:
-        return text.read()
 
 
 @pytest.mark.parametrize("mark", ["", "\ufeff"], ids=["unmarked", "marked"])
@@ -22,19 +17,19 @@ def decode(data):
 def test_every_encoding_of_the_manual_is_recognised(encoding, mark):
     """In UTF-16, "一" has a zero byte, so it could make the start of a text look like UTF-32."""
     for text in ("", "\n", "a;", "a一", "#\r\né😀\r\ufeff\ufffd\n"):
-        assert decode((mark + text).encode(encoding)) == text
+        assert decode_text((mark + text).encode(encoding)) == text
 
 
 @pytest.mark.parametrize("encoding", ENCODINGS)
 def test_a_text_with_a_mark_may_begin_with_any_character(encoding):
-    assert decode("\ufeff一二".encode(encoding)) == "一二"
+    assert decode_text("\ufeff一二".encode(encoding)) == "一二"
 
 
 @pytest.mark.parametrize("encoding", ENCODINGS)
 @pytest.mark.parametrize("fault", ["surrogate", "cut off"])
 def test_undecodable_bytes_are_found_in_their_place(encoding, fault):
     data = "a\né\ud800b".encode(encoding, "surrogatepass") if fault == "surrogate" else "a\né😀".encode(encoding)[:-1]
-    assert UNDECODABLE.split(decode(data))[0] == "a\né"
+    assert UNDECODABLE.split(decode_text(data))[0] == "a\né"
 
 
 @pytest.mark.parametrize("encoding", ENCODINGS)

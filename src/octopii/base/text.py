@@ -23,3 +23,8 @@ def open_text(file: BinaryIO) -> io.TextIOWrapper:
     # Around a buffered pipe, a second buffer would wait until it is full.
     data = io.BufferedReader(cast(io.RawIOBase, getattr(file, "raw", file)))
     return io.TextIOWrapper(data, json.detect_encoding(data.peek(4)), _AS_SURROGATE, newline="")
+
+
+def decode_text(data: bytes) -> str:
+    """Return what `open_text` makes of a whole file."""
+    return open_text(io.BytesIO(data)).read()

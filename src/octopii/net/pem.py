@@ -6,7 +6,6 @@ one. It takes no DER, wants the holder's certificate first, and asks the termina
 
 import base64
 import binascii
-import io
 import os
 import re
 import ssl
@@ -16,7 +15,7 @@ from contextlib import contextmanager, suppress
 from datetime import datetime
 from typing import NamedTuple
 
-from octopii.base.text import open_text
+from octopii.base.text import decode_text
 
 MAX_FILE_BYTES = 16 << 20
 """Maximum bytes of a file. All public authorities together take 0.2 MiB, and a revoked certificate about 50 bytes."""
@@ -104,11 +103,11 @@ def read_limited(path: str | os.PathLike[str]) -> bytes:
 def parse(data: bytes) -> list[Block]:
     """Return the blocks of PEM, of DER, or of either in Base64, as in a secret of Kubernetes. Raises `ValueError`."""
     # Undecodable bytes are no error here: the file may be DER, or have comments in Latin-1 between its blocks.
-    text = open_text(io.BytesIO(data)).read()
+    text = decode_text(data)
     if _BEGIN not in text:
         with suppress(ValueError):
             data = _decode_base64(text)
-            text = open_text(io.BytesIO(data)).read()
+            text = decode_text(data)
     if _BEGIN not in text:
         return [Block(_label_from_der(data), data)]
     found = _BLOCK.findall(text)
