@@ -6,6 +6,7 @@ import os
 import secrets
 import time as system_time
 import uuid
+import weakref
 from collections import deque
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
@@ -434,7 +435,7 @@ def test_init_that_registers_only_once_registers_the_instance_that_is_returned()
 
 
 def test_init_that_registers_only_once_may_also_list_every_instance():
-    """As with `atexit.register`. Release 1.7 returns the registered instance too."""
+    """As with `atexit.register`."""
     registry = {}
     instances = []
 
@@ -444,6 +445,48 @@ def test_init_that_registers_only_once_may_also_list_every_instance():
             instances.append(self)
 
     assert Shop() is registry["shop"]
+
+
+@pytest.mark.parametrize("register", [dict.setdefault, dict.__setitem__], ids=["first wins", "last wins"])
+def test_weak_registration_belongs_to_the_instance_that_is_returned(register):
+    """Django's signals hold their receivers weakly, and ignore a second one with the same `dispatch_uid`."""
+    receivers = {}
+
+    class Shop(Replicated):
+        def __init__(self):
+            register(receivers, "shop", weakref.WeakMethod(self.report))
+
+        def report(self):
+            pass
+
+    shop = Shop()
+    assert receivers["shop"]() == shop.report
+
+
+def test_weak_list_of_all_instances_does_not_hide_a_replaced_registration():
+    registry = {}
+    instances = []
+
+    class Shop(Replicated):
+        def __init__(self):
+            registry["shop"] = self
+            instances.append(weakref.ref(self))
+
+    assert Shop() is registry["shop"]
+
+
+def test_init_that_cannot_be_repeated_fails_for_the_first_instance():
+    """It would otherwise fail only in a deploy, where a restore runs it again for the value of an added field."""
+    names = set()
+
+    class Shop(Replicated):
+        def __init__(self):
+            if "orders" in names:
+                raise ValueError("the gauge is already registered")
+            names.add("orders")
+
+    with pytest.raises(ValueError, match="already registered"):
+        Shop()
 
 
 def test_init_that_leaves_a_cycle_of_garbage_registers_the_instance_that_is_returned():
