@@ -219,8 +219,8 @@ def test_what_a_term_has_started_belongs_to_it(octopii_cluster):
     assert errors
 
 
-def test_a_plain_function_may_need_the_loop(octopii_cluster):
-    """It returns something to await, which only the loop's thread can create."""
+def test_a_plain_function_may_return_a_coroutine(octopii_cluster):
+    """That is how an async function gets its arguments."""
     cluster, ran = octopii_cluster(None, nodes=1), []
 
     async def job(name):
@@ -228,53 +228,32 @@ def test_a_plain_function_may_need_the_loop(octopii_cluster):
 
     async def main():
         async with cluster.async_client() as client:
-            loop = asyncio.get_running_loop()
-
-            def start():
-                return asyncio.get_running_loop().create_task(job("def"))
-
-            forms = [
-                start,
-                lambda: job("call"),
-                lambda: asyncio.gather(job("gather")),
-                lambda: asyncio.create_task(job("task")),
-                lambda: loop.run_in_executor(None, ran.append, "executor"),
-            ]
-            tasks = [asyncio.create_task(client.election(str(at)).run(form)) for at, form in enumerate(forms)]
-            await until(lambda: len(ran) >= 5, "all have run")
-            await stop(*tasks)
+            task = asyncio.create_task(client.election("a").run(lambda: job("call")))
+            await until(lambda: ran, "it has run")
+            await stop(task)
 
     asyncio.run(main())
-    assert sorted(ran) == ["call", "def", "executor", "gather", "task"]
+    assert ran == ["call"]
 
 
-def test_a_plain_function_that_needs_the_loop_is_not_repeated_silently(octopii_cluster, monkeypatch, caplog):
-    """What it has done before it needs the loop, such as adding a job to a scheduler, would be done twice."""
+def test_a_plain_function_that_needs_the_loop_fails_with_the_remedy(octopii_cluster, monkeypatch, caplog):
+    """A second call on the loop would repeat what it has done so far, such as adding a job to a scheduler."""
     monkeypatch.setattr(elections, "PAUSE_SECONDS", 60.0)
     cluster, ran = octopii_cluster(None, nodes=1), []
 
     def start():
+        ran.append("begun")
         return asyncio.get_running_loop().create_task(asyncio.sleep(0))
-
-    def returns_nothing():
-        ran.append("nothing")
-        start()
-
-    def returns_a_task():
-        ran.append("task")
-        return asyncio.create_task(asyncio.sleep(0))
 
     async def main():
         async with cluster.async_client() as client:
-            forms = [returns_nothing, returns_a_task, lambda: start()]
-            tasks = [asyncio.create_task(client.election(str(at)).run(form)) for at, form in enumerate(forms)]
-            await until(lambda: len(ran) > 2 or (len(ran) == 2 == caplog.text.count("with async def")), "all have run")
-            await stop(*tasks)
+            task = asyncio.create_task(client.election("a").run(start))
+            await until(lambda: "'a' has failed" in caplog.text, "it has failed")
+            await stop(task)
 
     asyncio.run(main())
-    assert sorted(ran) == ["nothing", "task"]
-    assert "'0' has failed" in caplog.text
-    assert "the function of '2' needs the event loop, and is called again" in caplog.text
+    assert ran == ["begun"]
+    assert "define it with async def" in caplog.text
 
 
 @pytest.mark.parametrize("is_async", [False, True])
