@@ -170,7 +170,8 @@ def test_a_node_that_lags_is_not_ready(tmp_path: Path) -> None:
         systemd.settimeout(30.0)
         notifier = ServiceNotifier({"NOTIFY_SOCKET": str(tmp_path / "notify")})
         status = {"leader": 0, "caught_up": False, "failure": None, "role": "follower", "term": 3}
-        status |= {"started": False, "not_ready": ["it is not a voter yet"]}
+        status |= {"started": False, "not_ready": ["it is not a voter yet"], "warnings": {}}
+        status["deploy"] = {"state": "active"}
         for change, expected in (
             ({}, "WATCHDOG=1\nSTATUS=waits for a leader: a majority of the voters has to run"),
             ({"leader": 2}, "WATCHDOG=1\nSTATUS=catches up with leader 2"),
@@ -187,7 +188,7 @@ def test_a_message_that_did_not_reach_systemd_is_sent_again(tmp_path: Path, capl
     """Without READY, systemd would end a node that works. The log output names the error once."""
     notifier = ServiceNotifier({"NOTIFY_SOCKET": str(tmp_path / "notify")})
     status = {"leader": 2, "caught_up": True, "failure": None, "role": "follower", "term": 3}
-    status |= {"started": True, "not_ready": []}
+    status |= {"started": True, "not_ready": [], "warnings": {}, "deploy": {"state": "active"}}
     for _ in range(2):
         notifier.report(status)
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:

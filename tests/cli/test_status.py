@@ -13,14 +13,14 @@ from tests.cli.processes import invoke
 from tests.replica.clusters import Cluster
 from tests.support.waiting import wait_long
 
-VOTERS = {"voters": [1, 2, 3], "learners": [4]}
+VOTERS = {"voters": [1, 2, 3], "learners": [4], "voters_outgoing": []}
 
 
 def node(node_id: int, *, leads: bool = False, **changes: Any) -> dict[str, Any]:
     """Return the status of a working node."""
     role, leader = ("leader", node_id) if leads else ("follower", 1)
     status = {"id": node_id, "role": role, "leader": leader, "term": 2, "commit_index": 5, "conf_state": VOTERS}
-    status["address"] = f"host-{node_id}:1"
+    status |= {"address": f"host-{node_id}:1", "was_removed": False, "digest": {"overruled": False}}
     return {**status, "cluster_id": "c1", "failure": None, "quarantined": {}, **changes}
 
 
@@ -132,7 +132,12 @@ def test_a_halted_voter_is_not_just_started() -> None:
     [
         ({"warnings": {"divergence": "no majority agrees"}}, True),
         ({"warnings": {"divergence-2": "it has diverged"}, "digest": {"overruled": True}}, True),
-        ({"warnings": {"divergence-2": "it has diverged"}, "digest": {}}, False),
+        (
+            {
+                "warnings": {"divergence-2": "it has diverged"},
+            },
+            False,
+        ),
     ],
 )
 def test_it_fails_while_members_differ_without_a_majority(

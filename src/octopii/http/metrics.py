@@ -137,7 +137,7 @@ def metric_families(status: Status, jobs: JobReport | None, methods: Sequence[Me
     yield from _method_metrics(methods)
     yield from _peer_metrics(status)
     yield _sick_members(status)
-    if archive := status.get("archive"):
+    if archive := status["archive"]:
         text = "Time for which the oldest entry has waited for the archive; 0 except on the leader"
         yield GaugeMetricFamily(f"{PREFIX}archive_age_seconds", text, value=archive["age_seconds"])
         yield CounterMetricFamily(f"{PREFIX}archive_gaps_total", "Gaps that the node has found", value=archive["gaps"])
@@ -210,7 +210,7 @@ def _sick_members(status: Status) -> Metric:
     text = "1 for each sick member, which may be the node itself"
     family = GaugeMetricFamily(f"{PREFIX}member_sick", text, labels=["member", "waits_for"])
     for node_id, member in status["members"].items():
-        if member.get("fitness") == "sick":
+        if member["fitness"] == "sick":
             family.add_metric([node_id, member["waits_for"]], 1)
     return family
 

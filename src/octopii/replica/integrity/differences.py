@@ -66,10 +66,8 @@ def compare_programs(node: LocalNode, members: Iterable[int], *, after: int) -> 
     programs = [(member, known[member]) for member in sorted(members) if member in known and known[member].code]
     if len({each.code for _, each in programs}) > 1:
         return ProgramDifference(DifferenceKind.CODE, {member: each.code for member, each in programs})
-    if len({each.runtime for _, each in programs} - {""}) > 1:
-        return ProgramDifference(
-            DifferenceKind.RUNTIME, {member: each.runtime or "unknown ones" for member, each in programs}
-        )
+    if len({each.runtime for _, each in programs}) > 1:
+        return ProgramDifference(DifferenceKind.RUNTIME, {member: each.runtime for member, each in programs})
     if len({max(each.since, after) for _, each in programs}) > 1:
         return ProgramDifference(DifferenceKind.HISTORY, {member: each.since for member, each in programs})
     return None
