@@ -244,17 +244,8 @@ def test_the_delay_of_a_subclass_of_retry_is_checked_too(caplog):
     assert "Busy" in caplog.text
 
 
-def test_retry_works_with_a_warning_under_cluster_version_2(caplog):
-    """Such a cluster counts it as a failure."""
-    outcome = attempt(task(raises(Retry(after=30))), has_controls=False, failures=9)
-    assert (outcome.state, outcome.seconds) == ("delayed", 30)
-    assert "uses up a retry until all nodes are upgraded" in caplog.text
-
-
-@pytest.mark.parametrize(("has_controls", "counter"), [(True, "crashes"), (False, "failures")])
-def test_a_job_has_failed_after_three_crashes(has_controls, counter):
-    """Under cluster version 2, the worker has to decide that by the failures."""
-    jobs = [claimed(has_controls=has_controls, **{counter: before}) for before in range(MAX_CRASHES)]
+def test_a_job_has_failed_after_three_crashes():
+    jobs = [claimed(crashes=before) for before in range(MAX_CRASHES)]
     outcomes = [outcome_from_crash(job, task(lambda: None), "was killed by SIGSEGV") for job in jobs]
     assert [(each.state, each.is_crash) for each in outcomes] == [("delayed", True)] * 2 + [("failed", True)]
 

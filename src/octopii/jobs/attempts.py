@@ -33,7 +33,7 @@ MAX_CLAIMED_BYTES = 4 * MAX_PAYLOAD_BYTES
 """Bytes of arguments and headers after which a claim takes no further job."""
 
 VERSION_2_FIELDS = 7
-"""Fields of a `ClaimedJob` under cluster version 2. Members compare results, also with those of release 1.1."""
+"""Fields of a `ClaimedJob` under cluster version 2. A replay has to give the same digest of results."""
 
 
 class Attempts:
