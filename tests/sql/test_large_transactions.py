@@ -334,3 +334,15 @@ def test_300_mib_in_one_transaction(start_cluster):
         assert db.execute(COUNT).fetchall() == [(1 << 20,)]
         assert db._calls.node_status()["term"] == term
         assert memory < 300
+
+
+def test_script_loses_no_insert_before_the_cluster_has_left_version_1(octopii_cluster, monkeypatch):
+    """A node on data of release 1.0 tries statements before the activation, but returns only one result at a time."""
+    cluster = octopii_cluster(sql.SqliteStateMachine, nodes=1)
+    with closing(sql.connect(cluster.client, transactions="optimistic", autocommit=True)) as db:
+        db.execute("CREATE TABLE t (n)")
+        with monkeypatch.context() as patch:
+            patch.setattr("octopii.sql.state_machine.cluster_version_of", lambda _: 1)
+            db.executescript("BEGIN;" + "INSERT INTO t VALUES (1);" * 5)
+        db.commit()
+        assert db.execute("SELECT count(*) FROM t").fetchall() == [(5,)]
