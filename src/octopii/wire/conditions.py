@@ -21,7 +21,7 @@ from octopii.wire.entries import ApplyFailedResult, Number, Principal, ShortHash
 KEY_REUSED = "octopii.IdempotencyKeyReused"
 
 KEYS_FULL = "octopii.IdempotencyKeysFull"
-"""The text is the leader's `max_idempotency_keys`, and from cluster version 3 on when the next key expires."""
+"""The text is the leader's `max_idempotency_keys`, and when the next key expires. Sessions of 1.1 lack the latter."""
 
 _NEXT_EXPIRY = re.compile(r"; the next key expires in (\d{1,12}) s$")
 
@@ -54,10 +54,9 @@ class Conditions(msgspec.Struct, array_like=True, frozen=True, gc=False):
     fence: Number = 0
 
 
-def keys_full(max_keys: int, seconds: int | None) -> ApplyFailedResult:
-    """Return the result for a key without room. Clients of 1.1 show its text as it is."""
-    expiry = "" if seconds is None else f"; the next key expires in {seconds} s"
-    return ApplyFailedResult(KEYS_FULL, f"{max_keys}{expiry}")
+def keys_full(max_keys: int, seconds: int) -> ApplyFailedResult:
+    """Return the result for a key without room."""
+    return ApplyFailedResult(KEYS_FULL, f"{max_keys}; the next key expires in {seconds} s")
 
 
 def error_from_condition(result: ApplyFailedResult) -> OctopiiError | None:

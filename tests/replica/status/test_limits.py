@@ -14,7 +14,8 @@ from octopii.replica.status import limits
 from octopii.replica.status.limits import LIMITS, Limits
 from octopii.store import store
 from octopii.store.messages import FIRST_CLIENT_LEASE, EndLeases, KeyChange, NewLease, Write
-from octopii.wire.conditions import error_from_condition, keys_full
+from octopii.wire.conditions import KEYS_FULL, error_from_condition
+from octopii.wire.entries import ApplyFailedResult
 from tests.replica.calls.idempotent_calls import begin, outcome
 from tests.replica.calls.shortages import error_of, new_cluster, warnings
 
@@ -94,8 +95,8 @@ def test_idempotency_keys_say_when_there_is_room_again():
 
 
 def test_an_unknown_wait_for_an_idempotency_key_is_not_guessed():
-    """Before cluster version 3, the refusal does not say when a key expires."""
-    error = error_from_condition(keys_full(5, None))
+    """A refusal that a session of release 1.1 has stored does not say when a key expires."""
+    error = error_from_condition(ApplyFailedResult(KEYS_FULL, "5"))
     assert "(max_idempotency_keys = 5)" in str(error)
     assert "retry-after" not in dict(problem_from_error(error).response().headers)
 
