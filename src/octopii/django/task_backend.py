@@ -5,7 +5,7 @@ so after `using(queue_name=...)` or `using(backend=...)` the name is "module.fun
 
 A job in a transaction has no number before the commit. So the id of a result is a digest of the name, followed by a
 random part, and is the idempotency key of its job. It ends with "p" and the priority, which the cluster does not tell a
-worker. A further argument would make the job fail on a worker of release 1.2, whose own ids have no such end.
+worker. The ids of jobs that release 1.2 has stored have no such end.
 """
 
 import builtins

@@ -105,7 +105,7 @@ def error_from_failure(failure: Failure) -> OctopiiError:
     """Convert a `Failure` to its exception.
 
     The cases below are the exceptions that have attributes, and those that share a kind. A newer exception, such as
-    `ClusterHalted`, travels as the kind of its base class so that older clients understand it; `detail` tells it apart.
+    `ClusterHalted`, travels as the kind of its base class so that clients of 1.8 can read it; `detail` tells it apart.
     """
     kind = failure.kind
     text = failure.text

@@ -19,7 +19,7 @@ from octopii.typed.calls.arguments import Change, ErrorCodec, takes_any_argument
 from octopii.version import DIRECT_CALLS_VERSION
 
 UNLISTED: Final = "octopii.errors.CommandError"
-"""No declared error has this name, so callers of release 1.4 raise a plain `CommandError`, and traces name that."""
+"""No declared error has this name, so a caller that cannot find the class raises a plain `CommandError`."""
 
 ErrorClasses = tuple[type[CommandError], ...]
 
