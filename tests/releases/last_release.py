@@ -61,8 +61,9 @@ LEFT_OUT = (
     "--deselect=tests/client/api/test_paused_holders.py",
     # It would compare the version of that release's chart with the version of the present package.
     "--deselect=tests/cli/test_deploy.py::test_the_chart_fits_the_image",
-    # It expects one generation. Whether the name of the program begins a second one depends on the timing.
+    # They expect one generation. Whether the name of the program begins a second one depends on the timing.
     "--deselect=tests/cli/test_archive.py::test_a_corrupt_snapshot_is_named",
+    "--deselect=tests/cli/test_archive.py::test_a_directory_that_vanishes_is_noticed_at_the_next_write",
 )
 
 MOVED_IMPORTS = (

@@ -13,6 +13,7 @@ from octopii import CommandError, sql
 from octopii.machines import IncrementalStateMachine
 from octopii.sql import uploads
 from octopii.sql.client import sender, transactions
+from octopii.sql.client.channel import Channel
 from octopii.sql.engine import database
 from octopii.sql.messages import (
     TURN,
@@ -346,3 +347,21 @@ def test_script_loses_no_insert_before_the_cluster_has_left_version_1(octopii_cl
             db.executescript("BEGIN;" + "INSERT INTO t VALUES (1);" * 5)
         db.commit()
         assert db.execute("SELECT count(*) FROM t").fetchall() == [(5,)]
+
+
+def test_node_that_has_not_left_version_1_cannot_vouch_for_the_turn(octopii_cluster, monkeypatch):
+    """It does not look at the turn, and so may lag behind. The transaction has to ask for a current result."""
+    cluster = octopii_cluster(sql.SqliteStateMachine, nodes=1)
+    asked, query = [], Channel.query
+
+    def record(channel, message, consistency=None):
+        asked.append(consistency)
+        return query(channel, message, consistency)
+
+    with closing(sql.connect(cluster.client, transactions="locking", autocommit=True)) as db:
+        db.executescript("BEGIN; CREATE TABLE t (n);")
+        with monkeypatch.context() as patch:
+            patch.setattr("octopii.sql.state_machine.cluster_version_of", lambda _: 1)
+            patch.setattr(Channel, "query", record)
+            db.execute("SELECT * FROM t")
+        assert asked[-2:] == ["stale", "linearizable"]
