@@ -2,6 +2,7 @@
 
 import pytest
 
+from octopii.base.advice import IF_EDITED_FOR_RELEASE
 from octopii.base.durability import Milliseconds, SyncEach
 from octopii.wire.requests import (
     ChangeMembership,
@@ -26,7 +27,7 @@ from tests.replica.deploy.rollouts import (
     states,
     stopped_with_an_unanswered_order,
 )
-from tests.replica.deploys import add_learner, halted, warnings
+from tests.replica.deploys import add_learner, halted, outcome, warnings
 
 
 @pytest.mark.slow
@@ -97,6 +98,17 @@ def test_after_a_kill_of_all_the_cluster_waits_for_one_node_with_the_old_program
     cluster.world.run(3.0)
     assert (order(cluster, 1), listed(cluster, 1)) == ("b1", ["a50", "b1"])
     assert warnings(cluster, "") == warnings(cluster, "standby")
+
+
+def test_operators_and_callers_are_told_to_try_the_old_program_before_a_replay():
+    """That program may start only with the previous release."""
+    cluster = started()
+    kill_all(cluster)
+    start_all(cluster, "b")
+    refusals = [str(outcome(cluster, Shop.listed.encode(), at=each).error) for each in cluster.nodes]
+    (warning,) = warnings(cluster, "deploy")
+    for text in (warning, *refusals):
+        assert text.index(IF_EDITED_FOR_RELEASE) < text.index("one voter once with --accept-replay")
 
 
 @pytest.mark.slow

@@ -4,6 +4,7 @@ import msgspec
 import pytest
 
 from octopii import NotApplied, TypedStateMachine, command, migrates
+from octopii.base.advice import IF_EDITED_FOR_RELEASE
 from octopii.machines import KvStateMachine
 from octopii.replica.integrity.checkpointer import CHECKPOINT_SECONDS
 from octopii.sim.world.node import Release
@@ -374,6 +375,17 @@ def test_if_all_crash_one_member_with_the_earlier_code_confirms_the_others():
     assert ["no other member has confirmed it" in text for text in warnings(cluster, "unconfirmed")] == [True] * 3
     deploy(cluster, 2, OLD, code="a")
     assert balances(cluster) == [90] * 3
+
+
+@pytest.mark.parametrize(("members", "warning"), [(1, "apply"), (3, "unconfirmed")])
+def test_advice_after_a_crash_says_that_the_earlier_code_may_need_the_previous_release(members, warning):
+    cluster = started(members)
+    kill_all(cluster)
+    for node_id in cluster.nodes:
+        deploy(cluster, node_id, HARMLESS["error text"], code="b")
+    assert balances(cluster) == [None] * members
+    text = warnings(cluster, warning)[0]
+    assert text.index(IF_EDITED_FOR_RELEASE) < text.index("--accept-replay")
 
 
 def test_if_all_crash_one_member_with_the_flag_confirms_the_others():

@@ -5,6 +5,8 @@ Each remedy has one line. The numbers keep the remedies apart where the lines ar
 
 from typing import Final
 
+from octopii.base.advice import IF_EDITED_FOR_RELEASE
+
 _CAUSES: Final = (
     "If nothing has changed, look for a command or an SQL function that reads the system clock or random numbers "
     "(octopii.testing.check_determinism helps), for an __init__ or a default that does so, or for a different build "
@@ -41,7 +43,8 @@ BETWEEN_PROGRAMS: Final = (
 
 AFTER_REPLAY: Final = (
     "the data is untouched. Choose a remedy:\n"
-    "(1) If the code has changed, start the earlier code, stop it cleanly, and then deploy this code.\n"
+    f"(1) If the code has changed, start the earlier code ({IF_EDITED_FOR_RELEASE}), stop it cleanly, and then deploy "
+    "this code.\n"
     "(2) If a package, a file or a variable has changed, undo that, and then deploy it with a new name in --program "
     "for this deploy only.\n"
     "(3) If you have removed a --skip-entry since the node last served, put it back.\n"
