@@ -52,6 +52,10 @@ class Server:
         """Add arguments for all later starts."""
         self._command += map(str, arguments)
 
+    def with_arguments(self, *arguments: object) -> "Server":
+        """Return a server for the same node with further arguments. It is not started."""
+        return Server.from_command([*self._command, *map(str, arguments)], self._log, cwd=self._cwd)
+
     def spawn(self, *, stdin: int | None = None, stdout: int = subprocess.PIPE) -> None:
         """Start the process, and wait for nothing."""
         with self._log.open("ab") as log:

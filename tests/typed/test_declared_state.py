@@ -6,6 +6,8 @@ from typing import Any
 import msgspec
 import pytest
 
+from octopii import Replicated
+from octopii.machines import CompositeStateMachine
 from octopii.state_machine import SnapshotChunks
 from octopii.typed import TypedStateMachine
 
@@ -88,6 +90,18 @@ def test_init_sets_only_what_the_class_body_declares() -> None:
 
     with pytest.raises(TypeError, match=r"Forgetful does not declare cache.*`cache: <type>` in the class body"):
         Forgetful()
+
+
+@pytest.mark.parametrize("base", [Replicated, TypedStateMachine])
+@pytest.mark.parametrize("is_part", [False, True])
+def test_an_annotation_in_init_declares_nothing(base, is_part) -> None:
+    class Shop(base):
+        def __init__(self) -> None:
+            self.stock: dict[str, int] = {}
+
+    create = (lambda: CompositeStateMachine({"shop": Shop})) if is_part else Shop
+    with pytest.raises(TypeError, match=r"Shop does not declare stock.*`stock: <type>` in the class body"):
+        create()
 
 
 def test_attributes_that_are_no_state_are_left_alone() -> None:
