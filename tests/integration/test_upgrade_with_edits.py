@@ -138,12 +138,11 @@ def test_a_cluster_that_has_stopped_cleanly_starts_with_the_edit(cluster, edited
     assert add(cluster) == WRITES + 1
 
 
-def test_a_killed_cluster_names_both_ways_out_everywhere(waiting):
+def test_a_killed_cluster_names_both_ways_out(waiting):
     assert_both_ways_out("".join(server.log for server in waiting.servers.values()))
-    assert_both_ways_out(invoke("status", "--cluster", waiting.cluster).stdout.decode())
-    with pytest.raises(NodeUnavailable) as refusal:
+    with pytest.raises(NodeUnavailable, match="`octopii status` names the ways out"):
         add(waiting, timeout=3.0)
-    assert_both_ways_out(str(refusal.value))
+    assert_both_ways_out(invoke("status", "--cluster", waiting.cluster).stdout.decode())
 
 
 def test_a_killed_cluster_goes_on_after_one_voter_has_run_the_previous_release(waiting, old, edited):

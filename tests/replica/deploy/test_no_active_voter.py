@@ -100,15 +100,21 @@ def test_after_a_kill_of_all_the_cluster_waits_for_one_node_with_the_old_program
     assert warnings(cluster, "") == warnings(cluster, "standby")
 
 
-def test_operators_and_callers_are_told_to_try_the_old_program_before_a_replay():
+def test_operators_are_told_to_try_the_old_program_before_a_replay():
     """That program may start only with the previous release."""
     cluster = started()
     kill_all(cluster)
     start_all(cluster, "b")
-    refusals = [str(outcome(cluster, Shop.listed.encode(), at=each).error) for each in cluster.nodes]
-    (warning,) = warnings(cluster, "deploy")
-    for text in (warning, *refusals):
-        assert text.index(IF_EDITED_FOR_RELEASE) < text.index("one voter once with --accept-replay")
+    (text,) = warnings(cluster, "deploy")
+    assert text.index(IF_EDITED_FOR_RELEASE) < text.index("one voter once with --accept-replay")
+
+
+def test_callers_are_sent_to_the_status():
+    cluster = started()
+    kill_all(cluster)
+    start_all(cluster, "b")
+    for each in cluster.nodes:
+        assert "`octopii status` names the ways out" in str(outcome(cluster, Shop.listed.encode(), at=each).error)
 
 
 @pytest.mark.slow
