@@ -11,7 +11,6 @@ from octopii.replica.apply.work import ApplyWork
 from octopii.sim.checks.invariants import Reference, Violation
 from octopii.sim.traffic.jobs import JobLedger
 from octopii.store.messages import encode
-from octopii.version import JOB_ORDER_VERSION
 from octopii.wire import entries
 
 
@@ -41,7 +40,7 @@ def follow(ledger, jobs):
     """Show the ledger a built-in state with these jobs."""
     index = SimpleNamespace(jobs={each.id: each for each in jobs})
     table = SimpleNamespace(index=index, states=SimpleNamespace(monotonic=0.0))
-    ledger.follow(SimpleNamespace(jobs=table, version=JOB_ORDER_VERSION))
+    ledger.follow(SimpleNamespace(jobs=table))
 
 
 UNIQUE = JobOptions(is_unique=True)

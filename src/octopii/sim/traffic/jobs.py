@@ -10,8 +10,8 @@ The workers decide with the code of real ones when to claim, and which tick to s
     limits      no more jobs run at a time, or start in a period, than the limits of their task allow
     unique      no two equal unique jobs wait, and no request is merged into a job that had started
     dates       no job starts before its date, and none for the first time after it has expired
-    order       no job without a date passes an earlier one of its task, key and priority; from cluster version 4 on,
-                not even one that has returned from a worker, and an attempt that has not begun does not count
+    order       no job without a date passes an earlier one of its task, key and priority, not even one that has
+                returned from a worker, and an attempt that has not begun does not count
     job ids     none is used twice, also after the cluster was restored from a backup
 
 The state of the cluster is the built-in state of the reference (`sim/checks/invariants.py`).
@@ -29,7 +29,7 @@ import msgspec
 from octopii.client.api.jobs import JobCalls
 from octopii.client.api.leases import LeaseHandle
 from octopii.client.api.worker_calls import WorkerCalls
-from octopii.errors import LeaseEnded, OctopiiError, VersionNotActive
+from octopii.errors import LeaseEnded, OctopiiError
 from octopii.jobs import messages
 from octopii.jobs.messages import (
     FINISHED,
@@ -52,7 +52,6 @@ from octopii.sim.world.client import SimulatedClient
 from octopii.sim.world.node import World
 from octopii.store.built_in import BuiltInState
 from octopii.store.messages import FIRST_CLIENT_LEASE, encode
-from octopii.version import JOB_CONTROLS_VERSION, JOB_ORDER_VERSION
 from octopii.wire.handshake import MINIMUM_TTL_ELECTIONS
 from octopii.wire.requests import JobsReply, WaitForJobs
 from octopii.worker.claims import Claims
@@ -62,7 +61,7 @@ WORKER_TASKS: Final = (("mail", "report"), ("mail", "resize", "report"))
 """The tasks of each worker. "report" has the schedule."""
 
 LIMITED: Final = "sync"
-"""The task with limits, which all workers have from cluster version 3 on. Its jobs have the options of that version."""
+"""The task with limits, which all workers have. Its jobs have further options."""
 
 LIMITS: Final = (TaskLimits(1), TaskLimits(1, per_key=True), TaskLimits(2, 3, 1.0), TaskLimits(1, 1, 1.0, per_key=True))
 """The seed chooses one."""
@@ -132,7 +131,7 @@ class JobLedger:
             if job.id not in self._seen:
                 self._check_new(job, jobs)
             _check_result_and_headers(job, old)
-            if _may_have_lost_its_place(job, built_in.version):
+            if _may_have_lost_its_place(job):
                 self.in_order.discard(job.id)
             has_new_attempt = job.state == "running" and (old is None or old.attempts < job.attempts)
             if has_new_attempt:
@@ -236,14 +235,11 @@ def _check_result_and_headers(job: JobRecord, old: JobRecord | None) -> None:
         raise Violation("headers", f"{old} has become {job}")
 
 
-def _may_have_lost_its_place(job: JobRecord, cluster_version: int) -> bool:
+def _may_have_lost_its_place(job: JobRecord) -> bool:
     """Whether later jobs may start before this job without breaking the rule "order"."""
     if job.failures or job.postponements or job.state == "delayed":
         return True
-    if job.losses >= SUSPECT_LOSSES:  # a job that is suspected of killing its workers waits in a separate queue
-        return True
-    # Only from `JOB_ORDER_VERSION` on does a job that returns from a worker keep its place.
-    return job.attempts > 0 and cluster_version < JOB_ORDER_VERSION
+    return job.losses >= SUSPECT_LOSSES  # a job that is suspected of killing its workers waits in a separate queue
 
 
 def _check_unique(jobs: dict[int, JobRecord]) -> None:
@@ -320,18 +316,10 @@ class SimulatedWorker:
         schedule = self._owner.schedule.ticks.definition
         tasks = [messages.DeclaredTask(name, "default", schedule if name == "report" else "") for name in self._tasks]
         previous, ledger = 0 if self._lease is None else self._lease.id, self._owner.ledger
-
-        async def add(tasks: list[messages.DeclaredTask]) -> None:
-            command = messages.AddWorker(lease.id, lease.ttl, self._client.name, tasks, previous, self._rank)
-            self._rank = await WorkerCalls(program).register(command)
-
-        try:
-            await add([*tasks, messages.DeclaredTask(LIMITED, "default", "", ledger.limits)])
-            self._owner.has_limited_task = True
-        except VersionNotActive:
-            if ledger.built_in is not None and ledger.built_in.version >= JOB_CONTROLS_VERSION:
-                raise
-            await add(tasks)
+        tasks.append(messages.DeclaredTask(LIMITED, "default", "", ledger.limits))
+        command = messages.AddWorker(lease.id, lease.ttl, self._client.name, tasks, previous, self._rank)
+        self._rank = await WorkerCalls(program).register(command)
+        self._owner.has_limited_task = True
         self._lease, self._seen = lease, None
         self._claims.on_lease(lease.id, [*self._tasks, LIMITED])
         self._launch(partial(self._observe, lease))
