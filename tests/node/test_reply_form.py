@@ -7,7 +7,6 @@ import pytest
 
 from octopii import TypedStateMachine, command, query
 from octopii.testing.cluster import LocalCluster
-from octopii.version import CLUSTER_VERSION
 from tests.node.cluster import wait_for_cluster_version
 from tests.replica.deploys import result, running
 
@@ -65,7 +64,7 @@ def test_query_inside_a_command_is_canonical(client):
 @pytest.mark.slow
 def test_simulated_reply_is_canonical():
     """The simulator compares it with the result of its model."""
-    cluster = running(Shop, cluster_version=CLUSTER_VERSION)
+    cluster = running(Shop)
     result(cluster, Shop.quote.encode())  # the cluster version is active before the first command
     call = cluster.client().query(command=Shop.price.encode())
     cluster.wait(call)

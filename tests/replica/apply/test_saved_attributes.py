@@ -9,7 +9,6 @@ import pytest
 from octopii import StateMachine
 from octopii.machines import CompositeStateMachine, InstrumentedStateMachine
 from octopii.testing import ManualClock, check_determinism
-from octopii.version import KEPT_CLOCK_VERSION
 from octopii.wire.requests import ForceSnapshot
 from tests.replica.deploys import deploy, halted, result, running, take_snapshots, warnings
 
@@ -88,19 +87,19 @@ def visit(cluster):
     return json.loads(result(cluster, b"visits:one"))[:3]
 
 
-def restored(program, version, nodes=1):
+def restored(program):
     """Return a cluster with one visit, whose first node has restored a snapshot."""
-    cluster = running(*[program] * nodes, cluster_version=version)
+    cluster = running(*[program] * 3)
     visit(cluster)
     take_snapshots(cluster, 1)
-    deploy(cluster, 1, program, version)
+    deploy(cluster, 1, program)
     return cluster
 
 
 @pytest.mark.parametrize("program", [Visits, Cleared, ClockAsText, DeletesClock, as_part, instrumented])
 def test_a_restore_keeps_the_clock(program):
     """A node that has restored gives the same times and random numbers as the nodes that have not."""
-    cluster = restored(program, KEPT_CLOCK_VERSION, nodes=3)
+    cluster = restored(program)
     count, index, time = visit(cluster)
     assert count == 2
     assert index > 0
@@ -109,30 +108,10 @@ def test_a_restore_keeps_the_clock(program):
     assert halted(cluster) == {}
 
 
-@pytest.mark.parametrize("program", [Visits, as_part])
-def test_an_older_cluster_gets_its_clock_back_with_the_version(program, caplog):
-    """Release 1.7 has acknowledged results with the time 0, so its entries replay like that."""
-    cluster = restored(program, KEPT_CLOCK_VERSION - 1)
-    assert visit(cluster) == [2, 0, 0.0]
-    assert "restore() has replaced" in caplog.text
-    cluster.nodes[1].stop_without_snapshot()
-    deploy(cluster, 1, program, KEPT_CLOCK_VERSION)
-    count, index, time = visit(cluster)
-    assert (count, index > 0, time > 0) == (3, True, True)
-    assert halted(cluster) == {}
-    state = cluster.nodes[1].applier.state
-    assert state.built_in.clock is state.state_machine.clock
-
-
-def test_a_clock_that_was_saved_as_text_is_replaced_in_an_older_cluster_too():
-    """Release 1.7 could not start from such a snapshot, so no entry depends on that."""
-    assert visit(restored(ClockAsText, KEPT_CLOCK_VERSION - 1))[2] > 0
-
-
 @pytest.mark.parametrize("program", [AllAsJson, AllAsNestedJson, AllPickled, AllPickledLater])
 def test_a_snapshot_with_the_clock_fails_with_advice(program):
     """The node names the clock and the remedy, which `Visits` follows."""
-    cluster = running(program, cluster_version=KEPT_CLOCK_VERSION)
+    cluster = running(program)
     visit(cluster)
     cluster.reply(cluster.nodes[1], ForceSnapshot(1))
     assert ADVICE in cluster.nodes[1].replica.snapshots.snapshotter.error

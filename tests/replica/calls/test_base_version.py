@@ -5,7 +5,14 @@ import pytest
 from octopii.store.messages import KeyChange, Write, encode
 from octopii.version import BASE_VERSION
 from octopii.wire.conditions import Conditions
-from octopii.wire.entries import ActivateClusterVersion, CommandBatch, SetPause, SetResultChecks, StoreBatch
+from octopii.wire.entries import (
+    ActivateClusterVersion,
+    CommandBatch,
+    ResultChecks,
+    SetPause,
+    SetResultChecks,
+    StoreBatch,
+)
 from octopii.wire.requests import Done, FailureKind, PauseRequest, ProposeConditional, ProposeMinVersion
 from tests.releases.programs import Line, Shop
 from tests.releases.stored import CLUSTER_VERSIONS, unpack
@@ -170,3 +177,10 @@ def test_leader_that_is_still_restoring_keeps_the_result_checks_of_an_absent_vot
         node.slow_apply = 0.0
     result(cluster, call("set"))
     assert [item for item in items_after(cluster.leader, end) if isinstance(item, SetResultChecks)] == []
+
+
+@pytest.mark.parametrize("present", [(1, 2), (1, 2, 3)], ids=["one absent", "all present"])
+def test_cluster_from_before_receipts_gets_the_result_checks_of_its_voters(tmp_path, present):
+    cluster, _ = upgraded("1.2", tmp_path, *present)
+    result(cluster, PLACE)
+    assert cluster.leader.replica.node.agreement.receipts.checks is ResultChecks.VERDICTS

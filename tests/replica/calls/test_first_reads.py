@@ -6,7 +6,7 @@ from octopii import StateMachine
 from octopii.replica.calls.upgrades import BOOTSTRAP_ELECTIONS
 from octopii.state_machine import cluster_version_of
 from octopii.store.messages import GetKey, encode
-from octopii.version import CLUSTER_VERSION
+from octopii.version import BASE_VERSION, CLUSTER_VERSION
 from octopii.wire.requests import Consistency, Query, StoreQuery
 from octopii.wire.subscriptions import Event, Observe
 from tests.replica.deploys import deploy, running
@@ -36,7 +36,7 @@ def query(consistency=Consistency.LINEARIZABLE, timeout=10.0):
 
 def new_cluster(members=3):
     """Return a cluster at the moment when it has its first leader."""
-    cluster = running(*[Versions] * members, cluster_version=CLUSTER_VERSION)
+    cluster = running(*[Versions] * members)
     cluster.wait_for_leader()
     assert cluster.leader.replica.calls.cluster_upgrades.active_version == 1
     return cluster
@@ -60,7 +60,7 @@ def test_first_query_sees_the_newest_version(members, consistency):
 @pytest.mark.parametrize("seed", range(3))
 def test_query_before_the_bootstrap_sees_the_newest_version_on_every_member(seed):
     """A client sends it again and again, until a node answers."""
-    cluster = running(Versions, Versions, Versions, cluster_version=CLUSTER_VERSION, seed=seed)
+    cluster = running(Versions, Versions, Versions, seed=seed)
     calls = [cluster.client(at=node_id).query(command=b"version") for node_id in cluster.nodes]
     cluster.wait(*calls)
     assert [call.result for call in calls] == [[NEWEST]] * 3
@@ -70,13 +70,13 @@ def test_query_before_the_bootstrap_sees_the_newest_version_on_every_member(seed
 @pytest.mark.parametrize("members", [1, 3])
 def test_stale_read_before_the_bootstrap_sees_the_newest_version(members):
     """An embedded node has started before its cluster exists."""
-    cluster = running(*[Versions] * members, cluster_version=CLUSTER_VERSION)
+    cluster = running(*[Versions] * members)
     assert cluster.reply(cluster.nodes[members], query(Consistency.STALE)).results == [NEWEST]
 
 
 def test_stale_read_of_a_node_that_stays_alone_waits_only_after_its_start():
     """It needs no cluster."""
-    cluster = running(Versions, Versions, Versions, cluster_version=CLUSTER_VERSION)
+    cluster = running(Versions, Versions, Versions)
     cluster.nodes[1].kill()
     cluster.nodes[2].kill()
     node = cluster.nodes[3]
@@ -112,13 +112,12 @@ def test_query_of_a_key_does_not_wait():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", [1, CLUSTER_VERSION - 1])
-def test_query_beside_an_older_member_waits_for_no_newer_version(version):
+def test_query_beside_an_older_member_waits_for_no_newer_version():
     """Such a cluster keeps the version of its oldest member."""
-    cluster = running(Versions, Versions, Versions, cluster_version=CLUSTER_VERSION)
+    cluster = running(Versions, Versions, Versions, cluster_version=CLUSTER_VERSION + 1)
     cluster.nodes[3].kill()
-    deploy(cluster, 3, Versions, cluster_version=version)
+    deploy(cluster, 3, Versions, cluster_version=BASE_VERSION)
     cluster.world.run_until(cluster.is_complete, what="the cluster is complete")
     reply, seconds = timed_reply(cluster, query())
-    assert reply.results == [b"%d" % version]
+    assert reply.results == [b"%d" % BASE_VERSION]
     assert seconds < 0.2

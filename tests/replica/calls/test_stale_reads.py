@@ -17,7 +17,7 @@ def read_stale(cluster, node_id):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("node_id", [1, 2], ids=["leader", "follower"])
-@pytest.mark.parametrize("settings", [{}, {"rolling_deploys": False}, {"cluster_version": 1}], ids=str)
+@pytest.mark.parametrize("settings", [{}, {"rolling_deploys": False}], ids=str)
 def test_survivor_has_the_writes_after_its_snapshot(node_id, settings):
     """No later entry is needed to save the commit index."""
     cluster = crashed(**settings)

@@ -13,6 +13,7 @@ from octopii.sim import ClientCall
 from octopii.sim.filesystem import survive_none
 from octopii.sim.nemesis.cluster import node_config
 from octopii.typed import Method, TypedStateMachine, command, query
+from octopii.version import BASE_VERSION, CLUSTER_VERSION
 from octopii.wire import requests
 from octopii.wire.entries import CommandBatch, CommandErrorResult
 from octopii.wire.requests import Consistency, MemberOperation
@@ -355,8 +356,11 @@ def test_the_cluster_version_rises_apart_from_that_of_the_state_machine() -> Non
     cluster = Cluster(1, start=False, snapshot_every_entries=10)
     nodes = list(cluster.nodes.values())
     for node in nodes:
-        node.cluster_version = 1
+        node.cluster_version = BASE_VERSION
     cluster.start()
+    cluster.write(cluster.client())
+    cluster.settle()
+    later = CLUSTER_VERSION + 1
 
     def restart(node: Node) -> None:
         node.stop()
@@ -364,18 +368,18 @@ def test_the_cluster_version_rises_apart_from_that_of_the_state_machine() -> Non
         cluster.world.run(3.0)
 
     for node in nodes:
-        assert {each.applier.state.built_in.version for each in nodes} == {1}
-        node.cluster_version = 2
+        assert {each.applier.state.built_in.version for each in nodes} == {BASE_VERSION}
+        node.cluster_version = later
         restart(node)
-    assert {each.applier.state.built_in.version for each in nodes} == {2}
+    assert {each.applier.state.built_in.version for each in nodes} == {later}
     assert {each.applier.state.active_version for each in nodes} == {1}
     cluster.write(cluster.client(), 12)
     restart(nodes[0])  # from a snapshot
-    assert nodes[0].applier.state.built_in.version == nodes[0].replica.calls.cluster_upgrades.active_version == 2
+    assert nodes[0].applier.state.built_in.version == nodes[0].replica.calls.cluster_upgrades.active_version == later
 
-    nodes[0].cluster_version = 1
+    nodes[0].cluster_version = BASE_VERSION
     restart(nodes[0])
     failure = nodes[0].replica.availability.failure
     assert failure is not None
     assert failure.cause is FailureCause.VERSION
-    assert "version 2 of Octopii's formats" in failure.reason
+    assert f"version {later} of Octopii's formats" in failure.reason

@@ -13,7 +13,6 @@ from octopii.replica.apply.work import ApplyResult, QueryResult
 from octopii.sim.world.node import Observer
 from octopii.state_machine import environment_of
 from octopii.store.messages import FIRST_CLIENT_LEASE, GetKey, encode
-from octopii.version import CLUSTER_VERSION
 from octopii.wire import requests
 from octopii.wire.access import ClientRole
 from octopii.wire.entries import AcceptReplay, CommandBatch, CompareDigests, WaitingClaim
@@ -72,7 +71,7 @@ class Shop(Observer):
 
     def __init__(self, price=RIGHT, *, withholds=None, at=2, **settings):
         tills = [partial(Till, each) for each in (RIGHT, price, RIGHT)]
-        self.cluster = running(*tills, cluster_version=CLUSTER_VERSION, digest_interval=60.0, **settings)
+        self.cluster = running(*tills, digest_interval=60.0, **settings)
         result(self.cluster, b"visit")
         self.cluster.commit_receipts()
         self.leader = self.cluster.nodes[1]

@@ -91,7 +91,7 @@ def test_voters_that_have_moved_together_reach_a_learner_after_another_restart()
     ],
 )
 def test_only_a_renamed_member_with_a_foreign_list_is_refused(name, names, own_names, is_refused):
-    """This also holds for a copy that dials the original: one of release 1.1, or one that has restarted."""
+    """This also holds for a copy that dials the original, as it does after a restart."""
     cluster = listed_cluster()
     hello = cluster.by_name[C].replica.cluster.peers.hello(target=1)
     local = cluster.by_name[A].replica.cluster.peers.local_identity()

@@ -439,7 +439,7 @@ def test_a_founder_that_is_lost_after_the_first_call_is_not_needed(seed: int) ->
 
 @pytest.mark.parametrize("seed", range(3))
 def test_calls_wait_for_the_initial_members_without_an_activation_too(seed):
-    """Usually they also wait for cluster version 2, which would hide it if they did not."""
+    """Usually they also wait for the cluster version, which would hide it if they did not."""
     with mock.patch("octopii.replica.calls.upgrades.ClusterUpgrades.prepare_entry", return_value=True):
         test_a_founder_that_is_lost_after_the_first_call_is_not_needed(seed)
 

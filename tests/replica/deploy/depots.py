@@ -6,7 +6,6 @@ from octopii import migrates, sql
 from octopii.client.core.protocol import unwrap_result
 from octopii.machines import CompositeStateMachine, KvStateMachine
 from octopii.testing.scratch import TemporaryDirectories
-from octopii.version import CLUSTER_VERSION
 from tests.replica.deploy.precopies import Rollout
 from tests.sql.tables.deliveries import Deliveries, check_contents, check_jobs, contents_of
 from tests.sql.tables.depot import TABLES, Depot
@@ -34,7 +33,7 @@ def in_composite(cls):
 class DepotRollout(Rollout):
     """Keywords replace the classes of the programs "a", "b" and "c". Compactions and comparisons are frequent."""
 
-    def __init__(self, seed=1, members=3, settings=None, *, is_part=False, cluster_version=CLUSTER_VERSION, **classes):
+    def __init__(self, seed=1, members=3, settings=None, *, is_part=False, **classes):
         self._directories = TemporaryDirectories()
         self.prefix = b"depot:" if is_part else b""
         self.probe = self.prefix + Depot.find.encode("nothing")
@@ -44,7 +43,7 @@ class DepotRollout(Rollout):
             code: self._directories.provide(in_composite(cls) if is_part else cls) for code, cls in classes.items()
         }
         settings = {"compact_interval": 0.1, "digest_interval": 0.1} | (settings or {})
-        super().__init__(seed, members, settings, cluster_version, **programs)
+        super().__init__(seed, members, settings, **programs)
 
     def _prepare(self):
         """The class brings its tables."""

@@ -15,7 +15,6 @@ from octopii import CommandError, StateMachine, command, migrates, query, sql, t
 from octopii.machines import CompositeStateMachine
 from octopii.replica.deploy import phases, switch
 from octopii.sql.messages import Execute, Read, Statement, encode
-from octopii.version import CLUSTER_VERSION
 from tests.replica.deploy.rollouts import Shop, shop, start, states
 from tests.replica.deploys import halted, outcome, result, running
 
@@ -129,10 +128,10 @@ class Rollout:
     probe = b"orders:" + Shop.listed.encode()
     """A query that each node has to answer at the end."""
 
-    def __init__(self, seed=1, members=3, settings=None, cluster_version=CLUSTER_VERSION, **programs):
+    def __init__(self, seed=1, members=3, settings=None, **programs):
         self.rng = random.Random(seed)
         self.programs = {code: program(typed(code)) for code in "abc"} | programs
-        options = {"cluster_version": cluster_version, "code": "a", "seed": seed, "rolling_deploys": True}
+        options = {"code": "a", "seed": seed, "rolling_deploys": True}
         self.cluster = cluster = running(*[self.programs["a"]] * members, **options | (settings or {}))
         self.nodes, self.world = cluster.nodes, cluster.world
         self.world.always_precopies = True

@@ -6,7 +6,6 @@ import pytest
 
 from octopii.machines import IncrementalStateMachine
 from octopii.replica.integrity.recovery import Event, RecoveryFacts, Step, decide
-from octopii.version import CLUSTER_VERSION
 from tests.replica.deploy.marks import Marks
 from tests.replica.deploy.rollouts import listed, order, restart, start, started, states
 from tests.replica.deploys import outcome, result, running, take_snapshots
@@ -73,7 +72,7 @@ def test_standby_does_not_vouch_for_later_commands_inside_a_snapshot():
     old = partial(IncrementalStateMachine, SilentMarks)
     new = partial(IncrementalStateMachine, partial(SilentMarks, b"b"))
     settings = {"rolling_deploys": True, "log_keep_entries": 0}
-    cluster = running(old, old, old, cluster_version=CLUSTER_VERSION, code="a", **settings)
+    cluster = running(old, old, old, code="a", **settings)
     result(cluster, b"0" * 10_000)  # a base that is larger than the later commands is kept
     take_snapshots(cluster)
     start(cluster, 3, "b", new, accept_replay=True)

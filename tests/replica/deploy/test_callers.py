@@ -2,7 +2,6 @@
 
 from octopii.client.api.routing import Router
 from octopii.typed.classes import describe_classes
-from octopii.version import CLUSTER_VERSION
 from tests.replica.calls.raw_requests import open_session, propose
 from tests.replica.deploy.rollouts import restart, states
 from tests.replica.deploys import outcome, running
@@ -11,7 +10,7 @@ from tests.typed.orders import NEW, OLD, order_class
 
 def test_the_active_program_refuses_what_only_the_standby_knows():
     """The calls are encoded as those of the standby's own application are."""
-    cluster = running(OLD, OLD, OLD, cluster_version=CLUSTER_VERSION, code="a", rolling_deploys=True)
+    cluster = running(OLD, OLD, OLD, code="a", rolling_deploys=True)
     cluster.world.run_until(lambda: set(states(cluster)) == {"active"}, what="the log names the program")
     assert restart(cluster, 3, "b", NEW)
     assert states(cluster) == ["active", "active", "standby"]

@@ -4,7 +4,6 @@ from functools import partial
 
 import pytest
 
-from octopii.version import CLUSTER_VERSION
 from tests.replica.deploy.marks import Marks
 from tests.replica.deploy.rollouts import PROGRAMS, active, order, restart, start, started, states
 from tests.replica.deploys import add_learner, halted, outcome, result, running, take_snapshots
@@ -13,7 +12,7 @@ FIXED = partial(Marks, b"b")
 
 
 def marking(*machines, **settings):
-    cluster = running(*machines, cluster_version=CLUSTER_VERSION, code="a", rolling_deploys=True, **settings)
+    cluster = running(*machines, code="a", rolling_deploys=True, **settings)
     cluster.world.run_until(lambda: set(states(cluster)) == {"active"})
     return cluster
 

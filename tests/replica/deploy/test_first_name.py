@@ -4,7 +4,6 @@ import pytest
 
 from octopii.replica.apply.items import items_of
 from octopii.replica.deploy.naming import AWAITED_ELECTIONS, UNNAMED_ELECTIONS
-from octopii.version import CLUSTER_VERSION
 from octopii.wire.entries import CommandBatch, NameProgram
 from tests.replica.clusters import Cluster
 from tests.replica.deploy.rollouts import Shop, active, is_ready, listed, order, remove, restart, start, states
@@ -98,7 +97,7 @@ def test_a_cluster_without_a_majority_for_any_program_serves_without_a_name():
 @pytest.mark.parametrize("settings", [{}, {"program": "shop"}], ids=["derived", "chosen"])
 def test_removing_a_lost_member_as_the_warning_says_brings_the_name(settings):
     """A cluster that has run commands needs all its members for that."""
-    cluster = running(Shop, Shop, Shop, cluster_version=CLUSTER_VERSION, code="a")
+    cluster = running(Shop, Shop, Shop, code="a")
     order(cluster, 50)
     cluster.nodes[3].kill()
     for node_id in (1, 2):

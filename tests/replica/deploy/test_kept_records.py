@@ -6,7 +6,6 @@ import pytest
 
 from octopii.replica.apply.work import WakeupWork
 from octopii.replica.deploy import switch
-from octopii.version import CLUSTER_VERSION
 from octopii.wire.requests import CompactRequest
 from tests.replica.deploy.rollouts import Shop, active, listed, order, restart, start, states
 from tests.replica.deploys import running
@@ -50,7 +49,7 @@ class Timed(WakeupMixin, Compacted):
 
 
 def with_a_standby(cls):
-    cluster = running(*[cls] * 3, cluster_version=CLUSTER_VERSION, code="a", rolling_deploys=True)
+    cluster = running(*[cls] * 3, code="a", rolling_deploys=True)
     cluster.world.run_until(lambda: set(states(cluster)) == {"active"})
     order(cluster, 1)
     cluster.settle()
@@ -79,7 +78,7 @@ def test_standbys_keep_records_unless_they_call_a_hook(cls, expected):
 )
 def test_a_call_of_compact_or_next_wakeup_ends_the_reuse(cls, call, expected):
     """Either may have written unnoticed to a record that the next restore would keep."""
-    cluster = running(cls, cluster_version=CLUSTER_VERSION)
+    cluster = running(cls)
     order(cluster, 1)
     cluster.settle()
     state_machine = cluster.nodes[1].applier.state_machine

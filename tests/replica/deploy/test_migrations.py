@@ -11,7 +11,6 @@ import pytest
 
 from octopii import TypedStateMachine, command, migrates
 from octopii.testing import migrate_state
-from octopii.version import ENUM_MIGRATIONS_VERSION
 from tests.replica.deploy.precopies import Rollout, program, typed
 from tests.replica.deploy.rollouts import active, restart, roll, start
 from tests.replica.deploys import halted, result, running
@@ -50,8 +49,8 @@ def store(cluster, *statuses):
     cluster.settle()
 
 
-def shop(members=3, version=ENUM_MIGRATIONS_VERSION, rolling_deploys=True):
-    cluster = running(*[Shop] * members, cluster_version=version, code="a", rolling_deploys=rolling_deploys)
+def shop(members=3, rolling_deploys=True):
+    cluster = running(*[Shop] * members, code="a", rolling_deploys=rolling_deploys)
     store(cluster, *Status)
     return cluster
 
@@ -110,19 +109,6 @@ def test_a_late_member_gets_past_an_own_snapshot_that_the_mistake_decides():
     assert stored(cluster) == [[]] * 5
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("members", [1, 3])
-def test_a_migration_under_the_earlier_cluster_version_keeps_its_result(members):
-    """Killed nodes repeat it, also once the cluster has the new version."""
-    cluster = shop(members, version=ENUM_MIGRATIONS_VERSION - 1)
-    assert not roll(cluster, "b", Mistaken)
-    for node in cluster.nodes.values():
-        node.cluster_version = ENUM_MIGRATIONS_VERSION
-    for _ in range(2):
-        assert not roll(cluster, "b", Mistaken, kills=True)
-    assert stored(cluster) == [[]] * members
-
-
 def test_a_deploy_without_a_switch_only_warns(caplog):
     """Its node cannot know whether it has served with the migrated state before."""
     assert not roll(shop(1, rolling_deploys=False), "b", Mistaken)
@@ -174,7 +160,7 @@ class SeeingLedger(Ledger):
 def test_migrate_state_passes_what_a_node_passes(seed):
     """On a generated state, both give the migration the same values in the same order, and have the same result."""
     rng = random.Random(seed)
-    cluster = running(Ledger, cluster_version=ENUM_MIGRATIONS_VERSION, seed=seed)
+    cluster = running(Ledger, seed=seed)
     old = Ledger()
     for _ in range(rng.randrange(1, 40)):
         days = tuple(map(date.fromordinal, rng.sample(range(1, 800_000), rng.randrange(3))))

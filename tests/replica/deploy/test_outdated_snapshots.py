@@ -4,7 +4,6 @@ import pytest
 
 from octopii import command, migrates
 from octopii.replica.deploy import fallback
-from octopii.version import CLUSTER_VERSION
 from octopii.wire.requests import Consistency, Query, QueryReply
 from tests.replica.deploy.rollouts import PROGRAMS, is_ready, listed, order, restart, roll, start, started, states
 from tests.replica.deploys import add_learner, halted, result, running, take_snapshots, warnings
@@ -41,7 +40,7 @@ First, Second, Third = releases()
 
 
 def shop(members=3, **settings):
-    cluster = running(*[First] * members, cluster_version=CLUSTER_VERSION, code="a", rolling_deploys=True, **settings)
+    cluster = running(*[First] * members, code="a", rolling_deploys=True, **settings)
     order(cluster, 50)
     cluster.settle()
     return cluster
@@ -141,7 +140,7 @@ def test_and_so_can_a_new_member():
 @pytest.mark.slow
 def test_a_snapshot_from_before_the_first_name_can_be_replaced_too():
     """The node stands by at once, although the log has not named a program at that entry."""
-    cluster = running(First, First, First, cluster_version=CLUSTER_VERSION, code="a")
+    cluster = running(First, First, First, code="a")
     order(cluster, 13)
     cluster.settle()
     assert not roll(cluster, "a", First, rolling_deploys=True)

@@ -6,7 +6,6 @@ import pytest
 from octopii.errors import LogFull
 from octopii.replica.core.actions import LOCAL
 from octopii.replica.disk import checkpoint
-from octopii.version import CLUSTER_VERSION
 from octopii.wire.entries import CompareDigests
 from octopii.wire.peer_messages import MemberStatus
 from octopii.wire.requests import Consistency, Query, QueryReply
@@ -17,7 +16,6 @@ from tests.replica.deploys import add_learner, take_snapshots
 def with_learner(members):
     cluster = started(members)
     add_learner(cluster, members + 1, Shop, "a")
-    cluster.nodes[members + 1].cluster_version = CLUSTER_VERSION
     cluster.world.run_until(lambda: is_ready(cluster, members + 1))
     return cluster, cluster.nodes[members + 1]
 

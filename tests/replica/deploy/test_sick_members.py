@@ -20,7 +20,7 @@ def fix_diagnosis(node, fitness):
 
 
 def block(cluster, node_id, fault, says_so):
-    """Let a node hang. One that does not say so is like a member of 1.4."""
+    """Let a node hang. One that does not say so has missed its own sickness."""
     node = cluster.nodes[node_id]
     if not says_so:
         fix_diagnosis(node, Fitness.HEALTHY)

@@ -4,7 +4,6 @@ import pytest
 
 from octopii.machines import IncrementalStateMachine, KvStateMachine
 from octopii.replica.deploy.switch import HOLD_SECONDS
-from octopii.version import CLUSTER_VERSION
 from octopii.wire.requests import ChangeMembership, Done, MemberChange, MemberOperation
 from tests.replica.deploy.rollouts import (
     Shop,
@@ -28,7 +27,7 @@ def incremental():
 @pytest.mark.slow
 def test_a_standby_does_not_load_the_same_snapshot_again():
     """Its own has commands in place of their effect, so only that of the other standby helps."""
-    cluster = running(incremental, incremental, cluster_version=CLUSTER_VERSION, code="a", rolling_deploys=True)
+    cluster = running(incremental, incremental, code="a", rolling_deploys=True)
     cluster.world.run(2.0)
     for command in (b"SET a x", b"SET a y"):
         result(cluster, command)
@@ -62,7 +61,7 @@ def test_a_standby_that_leads_warns_if_the_others_do_not_get_its_state():
 
 def test_a_leader_ignores_a_comparison_from_before_the_program_was_named():
     """Its snapshot contains that comparison if none has followed."""
-    cluster = running(Shop, cluster_version=CLUSTER_VERSION, code="a")
+    cluster = running(Shop, code="a")
     order(cluster, 50)
     cluster.world.run(1.0)
     assert restart(cluster, 1, "a", rolling_deploys=True, digest_interval=60.0)

@@ -7,7 +7,6 @@ import pytest
 
 from octopii import CommandError, Replicated, TypedStateMachine, command, query, sql
 from octopii.testing.scratch import TemporaryDirectories
-from octopii.version import CLUSTER_VERSION
 from octopii.wire.requests import PauseRequest
 from tests.replica.deploy.depots import DepotRollout, depot
 from tests.replica.deploy.precopies import MOMENTS, Rollout, deployed, prolong_catching_up
@@ -31,7 +30,6 @@ PRECOPIES = {
     "part": {"is_part": True},
     "migration": {"b": depot(1, version=2)},
     "migration of a part": {"b": depot(1, version=2), "is_part": True},
-    "cluster version 8": {"cluster_version": 8},
     "majority": {"settings": {"result_checks": "majority"}},
     "verdicts": {"settings": {"result_checks": "verdicts"}},
 }
@@ -97,12 +95,12 @@ def test_new_script_runs_on_the_same_rows_in_a_deploy_with_a_pause():
     directories = TemporaryDirectories()
     earlier = directories.provide(depot(0))
     later = directories.provide(depot(0, (TABLES, NEW_COLUMN + "UPDATE parcel SET weight = 2")))
-    cluster = running(earlier, earlier, earlier, cluster_version=CLUSTER_VERSION, code="a", rolling_deploys=False)
+    cluster = running(earlier, earlier, earlier, code="a", rolling_deploys=False)
     result(cluster, Depot.store.encode("before"))
     cluster.reply(cluster.leader, PauseRequest(request_id=1, is_paused=True))
     waiting = cluster.client().propose(Depot.store.encode("meanwhile"), timeout=60.0)
     for node_id in cluster.nodes:
-        deploy(cluster, node_id, later, CLUSTER_VERSION, "b")
+        deploy(cluster, node_id, later, code="b")
     cluster.reply(cluster.wait_for_leader(), PauseRequest(request_id=2, is_paused=False))
     cluster.wait(waiting)
     cluster.world.run(2.0)
@@ -127,10 +125,10 @@ def restart_without_a_pause(script):
     directories = TemporaryDirectories()
     earlier = directories.provide(ledger())
     later = directories.provide(ledger(script))
-    cluster = running(earlier, earlier, earlier, cluster_version=CLUSTER_VERSION, code="a", rolling_deploys=False)
+    cluster = running(earlier, earlier, earlier, code="a", rolling_deploys=False)
     for node_id in cluster.nodes:
         result(cluster, ledger().book.encode(node_id))
-        deploy(cluster, node_id, later, CLUSTER_VERSION, "b")
+        deploy(cluster, node_id, later, code="b")
     cluster.world.run(30.0)
     return cluster
 

@@ -1,12 +1,11 @@
 """Nodes that cannot read the source of their state machine, as in a notebook."""
 
-from octopii.version import CLUSTER_VERSION
 from tests.replica.deploy.rollouts import Shop, order, roll
 from tests.replica.deploys import running, warnings
 
 
 def without_source(members):
-    cluster = running(*[Shop] * members, cluster_version=CLUSTER_VERSION, code="", rolling_deploys=True)
+    cluster = running(*[Shop] * members, code="", rolling_deploys=True)
     order(cluster, 1)
     cluster.world.run(1.0)
     return cluster

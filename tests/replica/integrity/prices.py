@@ -3,7 +3,6 @@
 from functools import cache
 
 from octopii import ClientLimits, ConnectionSettings, TypedStateMachine, command, query
-from octopii.version import CLUSTER_VERSION
 from tests.replica.deploy import rollouts
 from tests.replica.deploys import outcome, result, running
 
@@ -40,7 +39,7 @@ LISTED = Shop.listed.encode()
 
 def started(*prices, **settings):
     """Return a cluster with one node for each price. Node 1 leads, and no command has used a price yet."""
-    settings = {"rolling_deploys": True, "digest_interval": 60.0, "cluster_version": CLUSTER_VERSION} | settings
+    settings = {"rolling_deploys": True, "digest_interval": 60.0} | settings
     cluster = running(*map(priced, prices), code="a", **settings)
     result(cluster, VISIT)
     cluster.world.run(1.0)

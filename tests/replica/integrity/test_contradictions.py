@@ -169,17 +169,15 @@ def test_former_leader_halts_in_an_idle_cluster_that_has_chosen_the_majority():
 
 
 @pytest.mark.parametrize(
-    ("version", "price", "differences"),
-    [(7, 90, "the field 'sold', the results of buy()"), (7, 100, None), (6, 90, None)],
-    ids=["different", "same", "version 6"],
+    ("price", "differences"), [(90, "the field 'sold', the results of buy()"), (100, None)], ids=["different", "same"]
 )
-def test_accepted_replay_compares_the_fields_that_two_classes_share(version, price, differences, monkeypatch):
-    """Its entry writes no field, and the receipt of the purchase is given up. Cluster version 6 misses that."""
+def test_accepted_replay_compares_the_fields_that_two_classes_share(price, differences, monkeypatch):
+    """Its entry writes no field, and the receipt of the purchase is given up."""
 
     class Shop(priced(price), transactional=True):
         note: int = 0
 
-    cluster = running(priced(100), Shop, priced(100), cluster_version=version, digest_interval=60.0)
+    cluster = running(priced(100), Shop, priced(100), digest_interval=60.0)
     result(cluster, VISIT)
     cluster.world.run(1.0)
     leader = cluster.nodes[1]
@@ -516,9 +514,8 @@ def test_restore_with_another_price_is_refused(ends_at_command):
         restore(store, priced(90)(), until)
 
 
-def test_restore_checks_the_verdicts_of_cluster_version_4():
-    """Such a log has no receipts."""
-    cluster = started(100, 100, 100, cluster_version=4)
+def test_restore_checks_the_verdicts_of_a_log_without_receipts():
+    cluster = started(100, 100, 100, result_checks="majority")
     store = attach(cluster)
     catch_up(cluster)
     cluster.leader.replica.calls.proposals.require_verdicts(are_needed=True)

@@ -9,7 +9,6 @@ import pytest
 from octopii import TypedStateMachine, command, migrates, query
 from octopii.machines import CompositeStateMachine
 from octopii.testing import NotDeterministic, check_determinism
-from octopii.version import CLUSTER_VERSION
 from tests.replica.deploy import rollouts
 from tests.replica.deploys import add_learner, deploy, halted, outcome, result, running, take_snapshots, warnings
 from tests.replica.integrity import prices
@@ -70,7 +69,7 @@ def two_sites(key=""):
 
 def started(keys, factory=Site, first_command=VISIT, **settings):
     """Return a cluster with one node for each key, after one command."""
-    settings = {"cluster_version": CLUSTER_VERSION, "rolling_deploys": True} | settings
+    settings = {"rolling_deploys": True} | settings
     cluster = running(*(partial(factory, key) for key in keys), code="a", **settings)
     result(cluster, first_command)
     cluster.world.run(1.5)
@@ -85,17 +84,17 @@ def states(cluster):
     return {Site.read.decode(outcome(cluster, READ, at=each).result[0]) for each in cluster.nodes}
 
 
-@pytest.mark.parametrize(("keys", "version"), [("xyz", CLUSTER_VERSION), ("xxz", 6)])
-def test_a_different_value_is_named_by_every_member(keys, version):
-    """They use the same words, so the command line prints them once. It needs no new cluster version."""
-    first, *others = found(started(keys, cluster_version=version))
+@pytest.mark.parametrize("keys", ["xyz", "xxz"])
+def test_a_different_value_is_named_by_every_member(keys):
+    """They use the same words, so the command line prints them once."""
+    first, *others = found(started(keys))
     assert "different values in Site.key:" in first
     assert others == [first, first]
 
 
 def test_a_different_value_is_found_before_the_first_command():
     """An idle cluster compares too."""
-    cluster = running(*(partial(Site, key) for key in "xyz"), cluster_version=CLUSTER_VERSION)
+    cluster = running(*(partial(Site, key) for key in "xyz"))
     cluster.world.run(2.0)
     assert len(found(cluster)) == 3
 
@@ -138,11 +137,11 @@ def test_a_member_that_restarts_before_its_first_snapshot_is_compared_again():
     assert len(found(cluster)) == 3
 
 
-def test_the_warning_outlives_snapshots_and_an_upgrade():
+def test_the_warning_outlives_snapshots_and_restarts():
     """Each member has saved its own value, so a corrected `__init__` alone changes nothing."""
-    cluster = started("xyz", cluster_version=6)
+    cluster = started("xyz")
     for each in cluster.nodes:
-        deploy(cluster, each, Site, CLUSTER_VERSION, "a")
+        deploy(cluster, each, Site, code="a")
     assert len(found(cluster)) == 3
 
 
@@ -210,19 +209,9 @@ def test_a_field_outside_of_the_snapshots_may_differ():
 
 def test_different_writes_are_not_blamed_on_the_initial_state():
     """They have their own report."""
-    cluster = prices.started(1, 2, 3, cluster_version=2, digest_interval=0.5)
+    cluster = prices.started(1, 2, 3, result_checks="majority", digest_interval=0.5)
     prices.buy(cluster)
     assert warnings(cluster, "divergence")
-    assert found(cluster) == []
-
-
-def test_parts_from_cluster_version_1_cause_no_warning():
-    """A part has no hash until its first call, which can be a query on one member."""
-    cluster = started("xxx", two_sites, b"one:" + VISIT, cluster_version=1, rolling_deploys=False)
-    for each in cluster.nodes:
-        deploy(cluster, each, two_sites, CLUSTER_VERSION, "a")
-    assert outcome(cluster, b"two:" + READ, at=2).error is None
-    result(cluster, b"one:" + VISIT)
     assert found(cluster) == []
 
 

@@ -1,12 +1,12 @@
 """A host that lacks a shared library halts. If that looks like bad input, receipts keep it from changing a result."""
 
 import ctypes
+import gzip
 from functools import cache
 
 import pytest
 
 from octopii import TypedStateMachine, command, query
-from octopii.version import CLUSTER_VERSION, HOST_FAULTS_VERSION
 from octopii.wire.entries import ApplyFailedResult
 from tests.replica.deploy import rollouts
 from tests.replica.deploys import halted, outcome, result, running
@@ -14,6 +14,7 @@ from tests.replica.deploys import halted, outcome, result, running
 pytestmark = pytest.mark.slow
 
 MISSING = "libno-such-library.so"
+UNNAMED = "a codec"  # its absence is reported like a damaged image
 INSTALLED = None  # the process itself
 
 
@@ -30,6 +31,8 @@ def on_host(library):
         @command
         def upload(self, name: str) -> None:
             self.images.append(name)
+            if library == UNNAMED:
+                gzip.decompress(b"an unknown format")
             ctypes.CDLL(library)
 
         @query
@@ -42,9 +45,9 @@ def on_host(library):
 Gallery = on_host(INSTALLED)
 
 
-def hosts_with(*libraries, cluster_version=CLUSTER_VERSION, **settings):
+def hosts_with(*libraries, **settings):
     """Return a cluster that node 1 leads."""
-    settings |= {"rolling_deploys": True, "digest_interval": 60.0, "cluster_version": cluster_version}
+    settings |= {"rolling_deploys": True, "digest_interval": 60.0}
     cluster = running(*map(on_host, libraries), code="a", **settings)
     result(cluster, Gallery.visit.encode())
     cluster.world.run(1.0)
@@ -53,8 +56,8 @@ def hosts_with(*libraries, cluster_version=CLUSTER_VERSION, **settings):
 
 
 def upload_on(*libraries):
-    """Return a cluster in which a missing library counts as bad input, and the result of its first upload."""
-    cluster = hosts_with(*libraries, cluster_version=HOST_FAULTS_VERSION - 1)
+    """Return a cluster and the result of its first upload."""
+    cluster = hosts_with(*libraries)
     uploaded = result(cluster, Gallery.upload.encode("first"))
     cluster.world.run(1.0)
     return cluster, uploaded
@@ -89,14 +92,14 @@ def test_replay_without_the_library_halts_even_without_a_receipt():
 
 def test_library_that_all_hosts_lack_halts_nobody():
     """It is an error of each call that needs it."""
-    cluster, uploaded = upload_on(MISSING, MISSING, MISSING)
-    assert uploaded.exception == "OSError"
+    cluster, uploaded = upload_on(UNNAMED, UNNAMED, UNNAMED)
+    assert uploaded.exception == "BadGzipFile"
     assert not halted(cluster)
 
 
 def test_library_that_the_leader_lacks_halts_the_followers():
     """The caller was told that the upload has failed, and no node may serve it."""
-    cluster, uploaded = upload_on(MISSING, INSTALLED, INSTALLED)
+    cluster, uploaded = upload_on(UNNAMED, INSTALLED, INSTALLED)
     assert isinstance(uploaded, ApplyFailedResult)
     assert list(halted(cluster)) == [2, 3]
     assert Gallery.listed.decode(outcome(cluster, Gallery.listed.encode(), at=1).result[0]) == []
@@ -104,7 +107,7 @@ def test_library_that_the_leader_lacks_halts_the_followers():
 
 def test_new_name_of_the_program_installs_the_library_on_the_leader():
     """The message of the halt names this remedy, which keeps the acknowledged failure."""
-    cluster, _ = upload_on(MISSING, INSTALLED, INSTALLED)
+    cluster, _ = upload_on(UNNAMED, INSTALLED, INSTALLED)
     assert "--program" in cluster.nodes[2].replica.availability.halt_text
     for node_id in (2, 3, 1):
         rollouts.start(cluster, node_id, "a", Gallery, program="with-library")
@@ -114,7 +117,7 @@ def test_new_name_of_the_program_installs_the_library_on_the_leader():
 
 def test_follower_that_lacks_the_library_halts_until_it_is_installed():
     """It then computes the acknowledged result from its log."""
-    cluster, _ = upload_on(INSTALLED, INSTALLED, MISSING)
+    cluster, _ = upload_on(INSTALLED, INSTALLED, UNNAMED)
     assert list(halted(cluster)) == [3]
     rollouts.start(cluster, 3, "a", Gallery)
     cluster.world.run(3.0)

@@ -10,7 +10,6 @@ from octopii.raft import ProposalDropped
 from octopii.replica.apply.items import items_of
 from octopii.replica.calls import proposer, reads
 from octopii.replica.integrity import receipts
-from octopii.version import CLUSTER_VERSION
 from octopii.wire import requests
 from octopii.wire.entries import Compact, CompareDigests, Receipt
 from octopii.wire.requests import Consistency
@@ -22,7 +21,6 @@ from tests.replica.integrity.prices import (
     VISIT,
     buy,
     client_at,
-    everywhere,
     priced,
     served,
     start,
@@ -72,7 +70,7 @@ def test_changed_followers_outvote_the_leader_with_majority():
 
 def test_receipts_cover_a_class_on_bytes():
     """Its result shows the difference."""
-    cluster = running(Marks, *[partial(Marks, b"X")] * 2, cluster_version=CLUSTER_VERSION)
+    cluster = running(Marks, *[partial(Marks, b"X")] * 2)
     assert result(cluster, b"1") == b"a1"
     cluster.world.run(2.0)
     assert list(halted(cluster)) == [2, 3]
@@ -82,7 +80,7 @@ def test_receipts_cover_a_class_on_bytes():
 def test_receipts_cover_the_parts_of_a_composite():
     """The halt names the field of the part that differs."""
     machines = [partial(CompositeStateMachine, {"marks": Marks, "shop": priced(price)}) for price in (100, 90, 90)]
-    cluster = running(*machines, cluster_version=CLUSTER_VERSION)
+    cluster = running(*machines)
     result(cluster, b"marks:1", b"shop:" + BUY)
     cluster.world.run(2.0)
     assert [node_id for node_id, reason in halted(cluster).items() if "the field 'sold'" in reason] == [2, 3]
@@ -91,7 +89,7 @@ def test_receipts_cover_the_parts_of_a_composite():
 def test_receipts_cover_the_common_fields_of_different_classes():
     """A field with a different type halts nobody, and hides no difference in the others."""
     other = partial(Probe, fields=("names/2", "ids/1"), local="odd")
-    cluster = running(Probe, other, other, cluster_version=CLUSTER_VERSION)
+    cluster = running(Probe, other, other)
     result(cluster, call("set", "x"))
     cluster.world.run(2.0)
     assert not halted(cluster)
@@ -332,9 +330,7 @@ class Compacting(Probe):
 @pytest.mark.slow
 def test_idle_cluster_writes_no_entry_for_the_receipt_of_a_compaction():
     """With "receipts", the next compaction carries it."""
-    cluster = running(
-        *[Compacting] * 3, cluster_version=CLUSTER_VERSION, compact_interval=1.0, result_checks="receipts"
-    )
+    cluster = running(*[Compacting] * 3, compact_interval=1.0, result_checks="receipts")
     cluster.world.run(3.0)
     before = cluster.leader.replica.raft.last_index
     cluster.world.run(5.0)
@@ -344,7 +340,7 @@ def test_idle_cluster_writes_no_entry_for_the_receipt_of_a_compaction():
 def test_compaction_that_writes_beside_a_comparison_gets_its_receipt_logged():
     """The comparison empties the tally of writes, but the cluster is not idle."""
     odd = partial(Compacting, local="odd")
-    cluster = running(odd, odd, odd, cluster_version=CLUSTER_VERSION, digest_interval=60.0, result_checks="receipts")
+    cluster = running(odd, odd, odd, digest_interval=60.0, result_checks="receipts")
     result(cluster, call("set"))
     cluster.world.run(1.0)
     leader = cluster.leader
@@ -357,16 +353,15 @@ def test_compaction_that_writes_beside_a_comparison_gets_its_receipt_logged():
 def test_compaction_that_differs_halts_followers_of_an_idle_cluster(checks):
     """The leader's has written nothing, so with "receipts", only their status makes it log the receipt."""
     odd = partial(Compacting, local="odd")
-    cluster = running(Compacting, odd, odd, cluster_version=CLUSTER_VERSION, compact_interval=3.0, result_checks=checks)
+    cluster = running(Compacting, odd, odd, compact_interval=3.0, result_checks=checks)
     cluster.world.run_until(lambda: cluster.nodes[1].applier.last_command_index)
     cluster.world.run(1.0)
     assert list(halted(cluster)) == [2, 3]
 
 
-@pytest.mark.parametrize("settings", [{"cluster_version": 4}, {"result_checks": "majority"}])
-def test_log_has_no_receipts_without_them(settings):
-    """Release 1.3 could not decode them, and "majority" costs nothing."""
-    cluster = started(100, 100, 100, **settings)
+def test_log_has_no_receipts_without_them():
+    """So "majority" costs nothing."""
+    cluster = started(100, 100, 100, result_checks="majority")
     assert not any(Receipt in each for each in logged(cluster.leader))
 
 
@@ -384,7 +379,7 @@ class Dice(StateMachine):
 @pytest.mark.slow
 def test_command_gets_the_same_random_numbers_after_a_restore():
     """It is the last command that has used the generator, and runs again."""
-    cluster = running(Dice, Dice, Dice, cluster_version=CLUSTER_VERSION)
+    cluster = running(Dice, Dice, Dice)
     result(cluster, b"first")
     node = cluster.nodes[2]
     cluster.reply(node, requests.ForceSnapshot(1))
@@ -427,16 +422,3 @@ def test_logged_receipt_stays_binding_with_majority():
     for node_id, price in ((1, 100), (2, 90), (3, 90)):
         start(cluster, node_id, price, result_checks="majority")
     assert served(cluster) == {1: [100]}
-
-
-@pytest.mark.slow
-def test_cluster_of_version_4_gets_receipts_with_its_last_member():
-    """The upgrade halts nobody."""
-    cluster = started(100, 100, 100, cluster_version=4)
-    for node in cluster.nodes.values():
-        assert checks_of(cluster) == "majority"
-        node.cluster_version = CLUSTER_VERSION
-        start(cluster, node.id, 100)
-        buy(cluster)
-    assert checks_of(cluster) == "verdicts"
-    assert served(cluster) == everywhere(100, 100, 100)

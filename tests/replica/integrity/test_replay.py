@@ -195,7 +195,8 @@ def test_a_difference_that_arose_while_a_field_was_unchecked_is_found_without_a_
     assert not warnings(cluster, "divergence")
     for node_id in (2, 3):
         deploy(cluster, node_id, bank(fee=2, account=["points"]), code="b")
-    assert list(halted(cluster)) == [1]
+    assert "different values to the field 'account'" in warnings(cluster, "divergence")[0]
+    assert len(set(balances(cluster)) - {None}) == 1
 
 
 @pytest.mark.slow
@@ -417,24 +418,20 @@ def test_commands_in_flight_at_a_clean_stop_of_all_nodes_need_no_flag():
 
 @pytest.mark.slow
 def test_members_with_different_code_that_disagree_say_so_and_discard_nothing():
-    """The operator can then give up the state of the minority."""
+    """The leader's state counts, also against a majority. The operator can then give up the state of that majority."""
     cluster = started(3, on_divergence="resync")
     for node_id in (2, 3):
         deploy(cluster, node_id, HARMFUL["fee"], code="b")
     result(cluster, WITHDRAW)
     cluster.world.run(3.0)
-    assert "they ran different code (node 1 ran a, node 2 ran b, node 3 ran b)" in halted(cluster)[1]
-    assert cluster.nodes[1].applier.state_machine.account.balance == 80
+    assert "they ran different code (node 1 ran a, node 2 ran b)" in halted(cluster)[2]
+    assert [node.applier.state_machine.account.balance for node in cluster.nodes.values()] == [80, 78, 78]
     members = cluster.leader.replica.status.report()["members"]
     assert [member["code"] for member in members.values()] == ["a", "b", "b"]
-    node = cluster.nodes[1]
-    node.stop()
-    node.state_machine_factory, node.release = HARMFUL["fee"], Release("b")
-    node.config = msgspec.structs.replace(node.config, accept_replay=True)
-    node.start()
-    cluster.world.run_until(lambda: node.replica.availability.refusal is None)
-    assert node.applier.state_machine.account.balance == 78
-    assert balances(cluster) == [78] * 3
+    deploy(cluster, 1, HARMFUL["fee"], code="b")
+    for node_id in (2, 3):
+        deploy(cluster, node_id, HARMFUL["fee"], code="b", accept_replay=True)
+    assert balances(cluster) == [80] * 3
 
 
 class WithoutStatement(OLD):

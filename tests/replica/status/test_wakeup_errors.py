@@ -8,7 +8,6 @@ import pytest
 
 from octopii import TypedStateMachine, command
 from octopii.machines import CompositeStateMachine
-from octopii.version import CLUSTER_VERSION
 from tests.replica.deploys import result, running, warnings
 
 WAKEUPS = {"none": None, "date": date(2030, 1, 1), "nan": math.nan}
@@ -27,7 +26,7 @@ class Alarm(TypedStateMachine):
 
 def started(name, factory=Alarm, prefix=b""):
     """Return a cluster that has chosen this wake-up, and warns of it."""
-    cluster = running(*[factory] * 3, cluster_version=CLUSTER_VERSION)
+    cluster = running(*[factory] * 3)
     result(cluster, prefix + Alarm.choose.encode(name))
     assert len(warnings(cluster, "wakeup")) == 1
     return cluster
