@@ -3,10 +3,13 @@
 import pytest
 
 from octopii.errors import ConfigError
-from octopii.replica.apply.work import FailureCause, LocalFailure, SnapshotFailed
+from octopii.raft import Entry, EntryKind
+from octopii.replica.apply.applier import Applier
+from octopii.replica.apply.work import ApplyWork, FailureCause, LocalFailure, SnapshotFailed
 from octopii.replica.integrity import receipts
+from octopii.version import FULL_RECEIPT_VERSION
 from octopii.walrus import Milliseconds
-from octopii.wire.entries import AcceptReplay
+from octopii.wire.entries import AcceptReplay, ActivateClusterVersion, EntryPayload, ReplicatedTime, encode_entry
 from octopii.wire.requests import ForceSnapshotToPeer
 from tests.replica.archiving.archives import attach, catch_up, restore
 from tests.replica.deploy import rollouts
@@ -523,3 +526,14 @@ def test_restore_checks_the_verdicts_of_a_log_without_receipts():
     catch_up(cluster)
     with pytest.raises(ConfigError, match="the field 'sold'"):
         restore(store, priced(90)())
+
+
+@pytest.mark.parametrize(("version", "are_listed"), [(FULL_RECEIPT_VERSION - 1, False), (FULL_RECEIPT_VERSION, True)])
+def test_receipt_for_an_accepted_replay_lists_unwritten_fields_as_its_cluster_version_did(version, are_listed):
+    """A replay compares it with the receipt that the release has logged."""
+    applier = Applier(priced(100)(), timer=lambda: 0.0)
+    for index, item in enumerate([ActivateClusterVersion(version, ()), AcceptReplay()], start=1):
+        data = encode_entry(EntryPayload(ReplicatedTime(), [item]))
+        applier.run(ApplyWork([Entry(1, index, EntryKind.NORMAL, data)], {}))
+    (receipt,) = applier.state.receipts.state.open
+    assert bool(receipt.recent) == are_listed

@@ -1,6 +1,5 @@
 """Acknowledged state survives any edit of the code, or the node refuses to serve."""
 
-import msgspec
 import pytest
 
 from octopii import NotApplied, TypedStateMachine, command, migrates
