@@ -32,7 +32,12 @@ from octopii.errors import (
     WrongCluster,
 )
 from octopii.wire.entries import truncate_text
-from octopii.wire.requests import HALTED, MEMORY_FULL, PAUSED, TIMEOUT, Failure, FailureKind
+from octopii.wire.requests import HALTED, MEMORY_FULL, PAUSED, STANDBY, TIMEOUT, Failure, FailureKind
+
+
+class StandingBy(ShuttingDown):
+    """The refusal of a node with another program, which lasts until a deploy ends. Callers get `NodeUnavailable`."""
+
 
 _KIND_BY_ERROR: dict[type[OctopiiError], FailureKind] = {
     NoCluster: FailureKind.NO_CLUSTER,
@@ -87,6 +92,8 @@ def failure_from_error(error: OctopiiError, request_id: int, *, leader: int = 0,
         detail = error.needed
     elif isinstance(error, NodeHalted | ClusterHalted):
         detail = HALTED
+    elif isinstance(error, StandingBy):
+        detail = STANDBY
     if isinstance(error, MemoryFull | DiskFull):
         size = int(error.has_cleanup)
     return Failure(

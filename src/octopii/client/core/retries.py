@@ -29,6 +29,8 @@ try was lost. This table shows what each failure causes (`tests/wire/test_call_f
   stay           keep the node; but if a proposal is resent with the same numbers, wait first
   ConnectionLost has the failure as its `__cause__`
 
+A request for a snapshot on a named member fails at once if that member has halted or stands by.
+
 A failure to open a session fails calls only for NOT_APPLIED, PERMISSION_DENIED, and refusals to a node's own
 calls. Otherwise the client asks again. A broken connection is a CONNECTION_LOST for everything in flight on it,
 except that the client dials the next address at once, and gives up an SQL statement after `MAX_LOST_NODES`.
@@ -69,9 +71,11 @@ from octopii.wire.requests import (
     CACHED_RESULTS,
     HALTED,
     PAUSED,
+    STANDBY,
     TIMEOUT,
     Failure,
     FailureKind,
+    ForceSnapshot,
 )
 
 _REFUSED_KINDS = frozenset(
@@ -190,6 +194,10 @@ class RetryPolicy:
                 may_be_partitioned = not failure.leader
                 endpoints.on_refusal(now, try_other_node=may_be_partitioned and self._limits.connection.follow_leader)
             self.retry([pending])
+        elif _names_a_member(pending) and kind is FailureKind.SHUTTING_DOWN and failure.detail in (HALTED, STANDBY):
+            # Every node would pass the request on to that member, which refuses it until an operator has acted. The
+            # node in use may be another one, so the client stays with it.
+            self._fail_callers(pending, failure)
         elif self._concerns_all_waiting_calls(pending, failure):
             self._fail_refused(pending, failure)
         elif kind in _TRANSIENT_KINDS or isinstance(pending, PendingSessionOpen) or pending.may_retry(kind):
@@ -337,6 +345,12 @@ class RetryPolicy:
         is_outage = self._inflight.endpoints.current is None or self.last_refusal is not None
         is_collecting = self._batches.next_wake < math.inf and not is_outage
         return self._batches.would_overtake or is_collecting
+
+
+def _names_a_member(pending: PendingSend) -> bool:
+    """Whether it asks for a snapshot on a certain member."""
+    request = pending.template if isinstance(pending, PendingRequest) else None
+    return isinstance(request, ForceSnapshot) and request.member != 0
 
 
 def _still_waiting(batches: list[PendingBatch]) -> list[PendingBatch]:
