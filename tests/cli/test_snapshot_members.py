@@ -2,7 +2,6 @@
 
 import json
 import sqlite3
-import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
@@ -13,7 +12,6 @@ from octopii.cli.common import Cluster
 from octopii.cli.exit_codes import EXIT_NOT_APPLIED
 from octopii.machines import KvStateMachine
 from tests.cli.processes import invoke, one_line
-from tests.node.cluster import TIMEOUT
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.integration
@@ -32,15 +30,13 @@ class Notes(sql.ReplicatedWithTables):
         self.db.execute("INSERT INTO notes VALUES (?)", (text,))
 
 
-class Troubled(KvStateMachine):
-    """Calls `trouble` before each command."""
+class Fragile(KvStateMachine):
+    lacks_memory = False
 
     def apply(self, command):
-        self.trouble()
+        if self.lacks_memory:
+            raise MemoryError
         return super().apply(command)
-
-    def trouble(self):
-        pass
 
 
 def create(cluster, through, *options):
@@ -49,6 +45,12 @@ def create(cluster, through, *options):
 
 def nodes_in(ran):
     return [line.partition(":")[0] for line in ran.stdout.decode().splitlines()]
+
+
+@pytest.fixture
+def forwarded_port(monkeypatch):
+    """Commands stay with the node that they were given, as if they could not reach the leader."""
+    monkeypatch.setattr(Cluster, "connect", lambda cluster, **_: cluster.connect_to(cluster.addresses[0]))
 
 
 @pytest.fixture
@@ -103,9 +105,8 @@ def test_an_active_member_takes_the_snapshot_while_a_standby_leads(deploying, mo
     assert json.loads(create(deploying, 2, "--json").stdout)["index"] >= acknowledged
 
 
-def test_backups_through_a_standby_have_the_latest_command(deploying, tmp_path, monkeypatch):
-    """The commands cannot leave the standby for the leader, as behind a forwarded port."""
-    monkeypatch.setattr(Cluster, "connect", lambda cluster, **_: cluster.connect_to(cluster.addresses[0]))
+@pytest.mark.usefixtures("forwarded_port")
+def test_backups_through_a_standby_have_the_latest_command(deploying, tmp_path):
     standby, machine = ("--cluster", deploying.addresses[2]), ("--state-machine", f"{__name__}:Notes")
     assert json.loads(invoke("state", *machine, *standby).stdout)["last"] == "new"
     assert invoke("snapshot", "save", tmp_path / "saved", *standby).returncode == 0
@@ -115,20 +116,10 @@ def test_backups_through_a_standby_have_the_latest_command(deploying, tmp_path, 
         assert copy.execute("SELECT * FROM notes").fetchall() == [("new",)]
 
 
-@pytest.fixture
-def troubled(octopii_cluster):
-    """A cluster that node 1 leads, and the state machine of node 2."""
-    cluster = octopii_cluster(Troubled, election_timeout=1.0)
+def test_a_halted_node_is_named_and_keeps_no_other_node_from_its_snapshot(octopii_cluster):
+    cluster = octopii_cluster(Fragile, election_timeout=1.0)
     cluster.client.transfer_leader(1)
-    return cluster, cluster.nodes[2]._thread.state_machine
-
-
-def test_a_halted_node_is_named_and_keeps_no_other_node_from_its_snapshot(troubled):
-    def exhaust_memory():
-        raise MemoryError
-
-    cluster, machine = troubled
-    machine.trouble = exhaust_memory
+    cluster.nodes[2]._thread.state_machine.lacks_memory = True
     cluster.client.propose("SET colour green")
     wait_until(lambda: cluster.nodes[2].status["failure"])
     ran = create(cluster, 1, "--every-node")
@@ -137,18 +128,19 @@ def test_a_halted_node_is_named_and_keeps_no_other_node_from_its_snapshot(troubl
     assert b"MemoryError" in ran.stderr
 
 
-def test_a_backup_from_a_follower_that_lags_has_every_acknowledged_command(troubled, tmp_path, monkeypatch):
-    """The follower has an older snapshot, and applies the command only after it was asked for a new one."""
-    monkeypatch.setattr(Cluster, "connect", lambda cluster, **_: cluster.connect_to(cluster.addresses[0]))
-    (cluster, machine), asked = troubled, threading.Event()
-    cluster.nodes[2].force_snapshot()
-    machine.trouble = lambda: asked.wait(TIMEOUT)
-    cluster.leader.propose("SET colour green")
-    requests = cluster.nodes[2]._thread.driver.replica.snapshots.requests
+@pytest.mark.usefixtures("forwarded_port")
+def test_a_backup_from_a_follower_that_lags_has_every_acknowledged_command(octopii_cluster, tmp_path, monkeypatch):
+    """The follower gets the command only after it was asked for a snapshot."""
+    cluster = octopii_cluster(KvStateMachine, election_timeout=1.0)
+    cluster.client.transfer_leader(1)
+    replica = cluster.nodes[2]._thread.driver.replica
+    step = replica.raft.step
     with ThreadPoolExecutor(1) as pool:
-        saving = pool.submit(invoke, "snapshot", "save", tmp_path / "saved", "--cluster", cluster.addresses[2])
-        wait_until(lambda: requests.waiting or saving.done())
-        asked.set()
+        with monkeypatch.context() as lagging:
+            lagging.setattr(replica.raft, "step", lambda message: None if message.entries else step(message))
+            cluster.nodes[1].propose("SET colour green")
+            saving = pool.submit(invoke, "snapshot", "save", tmp_path / "saved", "--cluster", cluster.addresses[2])
+            wait_until(lambda: replica.snapshots.requests.waiting or saving.done())
         assert saving.result().returncode == 0
     assert b"green" in (tmp_path / "saved").read_bytes()
 

@@ -62,12 +62,17 @@ def test_a_node_that_has_returned_to_the_active_program_is_waited_for():
 
 @pytest.mark.slow_variants
 @through_each_node
-def test_a_follower_that_lags_applies_all_acknowledged_commands_first(through):
+def test_a_follower_that_lags_waits_for_all_acknowledged_commands(through, monkeypatch):
+    """It gets no entries until a second after the request."""
     cluster = Cluster(7)
-    cluster.nodes[3].slow_apply = 2.0
-    for _ in range(3):
-        cluster.write(cluster.client(at=1))
+    replica = cluster.nodes[3].replica
+    step = replica.raft.step
+    monkeypatch.setattr(replica.raft, "step", lambda message: None if message.entries else step(message))
+    cluster.write(cluster.client(at=1))
     acknowledged = cluster.leader.replica.raft.committed
-    assert cluster.nodes[3].replica.status.report()["applied_index"] < acknowledged
-    call, _ = ask_node_3(cluster, through)
-    assert call.result.index == cluster.nodes[3].replica.node.directory.snapshots.newest.index >= acknowledged
+    call = cluster.client(at=through).request(ForceSnapshot(0, member=3), timeout=TIMEOUT)
+    cluster.world.run(1.0)
+    assert replica.raft.last_index < acknowledged
+    monkeypatch.undo()
+    cluster.wait(call)
+    assert call.result.index == replica.node.directory.snapshots.newest.index >= acknowledged
