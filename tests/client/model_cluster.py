@@ -10,11 +10,16 @@ import random
 from collections import Counter
 from collections.abc import Callable
 
+import msgspec
+
 from octopii.client.core.endpoints import Connect, Disconnect, address_from_name
 from octopii.client.core.inflight import SendRequests
 from octopii.client.core.limits import ConnectionSettings
 from octopii.client.core.protocol import Action, ClientLimits, ClientProtocol, FailedCall, FinishedCalls
+from octopii.config import Config
 from octopii.errors import RefusedError
+from octopii.replica.cluster.peers import shared_settings
+from octopii.version import CLUSTER_VERSION
 from octopii.wire.entries import CommandBatch, CommandResult
 from octopii.wire.handshake import SharedSettings
 from octopii.wire.requests import (
@@ -31,6 +36,10 @@ from octopii.wire.requests import (
     Reply,
     Request,
 )
+
+NODE_CONFIG = Config(bind_addr="127.0.0.1:5001", data_dir="unused")
+NODE_SETTINGS = shared_settings(NODE_CONFIG, CLUSTER_VERSION)
+"""What a node with the default settings says in its handshake."""
 
 
 class Faults:
@@ -52,10 +61,10 @@ class ModelCluster:
         self.now = 0.0
         self.addresses = [f"n{number}" for number in range(1, nodes + 1)]
         self.leader = 1
-        self.settings: SharedSettings | None = None
+        self.settings = NODE_SETTINGS
         """Settings of all nodes, as they say in their handshakes."""
-        self.session_ttl_ns = 0
-        """After what time without a call sessions expire, as the nodes say; 0: they do not say."""
+        self.session_ttl_ns = int(NODE_CONFIG.session_ttl * 1e9)
+        """The longest time without a call that the nodes grant a session."""
         self.frozen = ""
         """Address of a node under SIGSTOP: its kernel takes connections and bytes, and nobody reads them."""
         self.hangs = ""
@@ -226,7 +235,8 @@ class ModelCluster:
             self._sessions.setdefault(session, {})
             self._acked.setdefault(session, 0)
             self._highest.setdefault(session, 0)
-            self.reply(address, OpenSessionReply(request.request_id, session, self.session_ttl_ns))
+            ttl_ns = min(request.ttl_ns or self.session_ttl_ns, self.session_ttl_ns)
+            self.reply(address, OpenSessionReply(request.request_id, session, ttl_ns))
         elif isinstance(request, Propose):
             self.reply(address, self._apply(request.request_id, request.batch))
         elif isinstance(request, Query):
@@ -303,7 +313,6 @@ def proposals(model: ModelCluster) -> list[Propose]:
     return [request for _, request in model.sent if isinstance(request, Propose)]
 
 
-def node_settings(**changes: int) -> SharedSettings:
-    """Return the settings of nodes, with these limits and otherwise none."""
-    numbers = {name: changes.get(name, 1 << 40) for name in SharedSettings.__struct_fields__}
-    return SharedSettings(**numbers)
+def node_settings(**changes: float) -> SharedSettings:
+    """Return the default settings of nodes, with these changes."""
+    return msgspec.structs.replace(NODE_SETTINGS, **changes)

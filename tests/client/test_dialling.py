@@ -13,6 +13,7 @@ from octopii.client.api.threads import new_event_loop
 from octopii.client.core import endpoints
 from octopii.errors import ConfigError
 from octopii.net.connection import dial
+from tests.client.model_cluster import NODE_SETTINGS
 from tests.node.certificates import Certificates
 from tests.node.cluster import TIMEOUT
 from tests.support.descriptors import descriptor_targets
@@ -80,7 +81,7 @@ def test_a_dial_that_has_lost_is_dropped_at_once(frozen_port, silent_host) -> No
             driver = client._started()
             await until(lambda: len(driver._nodes) == 2 and driver.opened)
             (winner,) = driver.opened
-            driver.connected(winner, Mock(cluster_id=b"", node_id=1, settings=None))
+            driver.connected(winner, Mock(cluster_id=b"", node_id=1, settings=NODE_SETTINGS))
             assert list(driver._nodes.values()) == [winner]
         await asyncio.gather(call, return_exceptions=True)
 

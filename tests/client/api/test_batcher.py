@@ -27,6 +27,7 @@ from octopii.wire.requests import (
     QueryReply,
     Request,
 )
+from tests.client.model_cluster import NODE_SETTINGS
 
 KINDS: list[CallKind] = [None, proposal_kind(2), query_kind("linearizable"), query_kind("stale")]
 
@@ -80,7 +81,7 @@ class Bench:
         while actions := self.protocol.poll(0.0):
             for action in actions:
                 if isinstance(action, Connect):
-                    self.protocol.connected("node", node_id=1, now=0.0)
+                    self.protocol.connected("node", node_id=1, now=0.0, settings=NODE_SETTINGS)
                 elif isinstance(action, SendRequests):
                     for request in action.requests:
                         self._result(request)

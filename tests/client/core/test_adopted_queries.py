@@ -5,6 +5,7 @@ import random
 from octopii.client.core.inflight import FIRST_ADOPTED_ID
 from octopii.client.core.protocol import ClientProtocol, Connect, Disconnect, FinishedCalls, SendRequests
 from octopii.wire.requests import Consistency, Failure, FailureKind, Query, QueryReply
+from tests.client.model_cluster import NODE_SETTINGS
 
 QUERY = Query(request_id=FIRST_ADOPTED_ID, consistency=Consistency.LINEARIZABLE, commands=[b"query"])
 
@@ -15,7 +16,7 @@ def connected() -> tuple[ClientProtocol, str]:
     call = protocol.query([b"first"], consistency=Consistency.STALE, deadline=60.0)
     [dial] = protocol.poll(0.0)
     assert isinstance(dial, Connect)
-    protocol.connected(dial.address, node_id=1, now=0.0)
+    protocol.connected(dial.address, node_id=1, now=0.0, settings=NODE_SETTINGS)
     protocol.receive(dial.address, QueryReply(sent(protocol, 0.0)[0].request_id, [b""]), 0.0)
     assert protocol.poll(0.0) == [FinishedCalls([(call, [b""])])]
     assert protocol.settled_connection == dial.address

@@ -10,6 +10,7 @@ from octopii.client.core.lease_keeper import MAX_LEASES, HeldLease
 from octopii.client.core.protocol import ClientProtocol, FailedCall
 from octopii.errors import LeaseEnded, Overloaded, ShuttingDown, WrongCluster
 from octopii.wire.requests import Done, KeepAlive
+from tests.client.model_cluster import NODE_SETTINGS
 
 TTL = 10.0
 
@@ -32,7 +33,7 @@ class Driver:
                     self.sent += [request for request in action.requests if isinstance(request, KeepAlive)]
                 elif isinstance(action, FailedCall):
                     self.failed[action.call_id] = action.error
-            self.protocol.connected("n1", node_id=1, now=now)
+            self.protocol.connected("n1", node_id=1, now=now, settings=NODE_SETTINGS)
 
 
 def test_one_message_renews_all_leases() -> None:

@@ -20,6 +20,7 @@ from octopii.wire.requests import (
     SubscriptionEnded,
 )
 from octopii.wire.subscriptions import Event, Observe
+from tests.client.model_cluster import NODE_SETTINGS
 
 
 def tries(addresses: list[str], *, is_observed: bool, is_running: bool) -> list[str]:
@@ -39,7 +40,10 @@ def tries(addresses: list[str], *, is_observed: bool, is_running: bool) -> list[
         for action in protocol.poll(now):
             if isinstance(action, Connect):
                 protocol.connected(
-                    action.address, node_id=addresses.index(address_from_name(action.address)) + 1, now=now
+                    action.address,
+                    node_id=addresses.index(address_from_name(action.address)) + 1,
+                    now=now,
+                    settings=NODE_SETTINGS,
                 )
             elif isinstance(action, SendRequests):
                 sent += [(action.address, each) for each in action.requests if isinstance(each, Query | Observe)]
@@ -67,7 +71,7 @@ def test_an_interrupted_query_is_not_observed_again(event: str) -> None:
             for action in protocol.poll(now):
                 if isinstance(action, Connect):
                     node_id = addresses.index(address_from_name(action.address)) + 1
-                    protocol.connected(action.address, node_id=node_id, now=now)
+                    protocol.connected(action.address, node_id=node_id, now=now, settings=NODE_SETTINGS)
                 elif isinstance(action, SendRequests):
                     sent.extend((action.address, each) for each in action.requests if isinstance(each, Observe))
 

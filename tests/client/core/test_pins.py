@@ -7,6 +7,7 @@ import pytest
 from octopii.client.core.pins import Pin
 from octopii.client.core.protocol import ClientProtocol, Connect, Disconnect, FailedCall, SendRequests
 from octopii.wire.requests import Consistency, Failure, FailureKind, LeaderHint, QueryReply
+from tests.client.model_cluster import NODE_SETTINGS
 
 
 def send(protocol: ClientProtocol, pin: Pin | None, now: float = 1.0) -> tuple[str, int]:
@@ -21,10 +22,10 @@ def moved(pin: Pin) -> ClientProtocol:
     protocol = ClientProtocol(["follower"], rng=random.Random(1))
     protocol.query([b"q"], consistency=Consistency.STALE, deadline=100.0, pin=pin)
     assert protocol.poll(0.0) == [Connect("follower")]
-    protocol.connected("follower", node_id=1, now=0.0)
+    protocol.connected("follower", node_id=1, now=0.0, settings=NODE_SETTINGS)
     protocol.poll(0.0)
     protocol.receive("follower", LeaderHint(2, "leader"), 0.0)
-    protocol.connected("leader", node_id=2, now=0.0)
+    protocol.connected("leader", node_id=2, now=0.0, settings=NODE_SETTINGS)
     protocol.receive("follower", QueryReply(1, [b"first"]), 0.0)
     assert Disconnect("follower") not in protocol.poll(0.0)
     return protocol
@@ -64,7 +65,7 @@ def test_pinned_query_reaches_no_third_node_after_two_have_crashed():
             if isinstance(action, Connect) and action.address in crashed:
                 protocol.disconnected(action.address, now=now)
             elif isinstance(action, Connect):
-                protocol.connected(action.address, node_id=ord(action.address), now=now)
+                protocol.connected(action.address, node_id=ord(action.address), now=now, settings=NODE_SETTINGS)
             elif isinstance(action, SendRequests):
                 crashed.append(action.address)
                 protocol.disconnected(action.address, now=now)

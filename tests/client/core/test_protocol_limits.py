@@ -124,7 +124,7 @@ def test_what_is_sent_fits_a_frame_and_what_is_refused_does_not(length: int) -> 
         size = len(encode_request(ProposeMinVersion(2**60, group, 2**60)))
         for frame, fits in ((size + REQUEST_BYTES, True), (size - 1, False)):
             model = cluster()
-            model.settings = node_settings(max_frame_bytes=frame)
+            model.settings = node_settings(max_frame_bytes=frame, max_batch_bytes=2 * frame)
             call = model.protocol.propose([bytes(length)] * count, deadline=10.0)
             model.run(1.0)
             assert isinstance(model.outcomes[call], list if fits else TooLarge), (count, frame)
