@@ -19,7 +19,6 @@ from typing import Any
 import django
 import uvloop
 from django.conf import settings
-from django.core.exceptions import ImproperlyConfigured
 from django.db import connection, models, transaction
 
 from octopii import Client, sql
@@ -126,17 +125,12 @@ async def insert_together(writers: list[Any], until: float) -> list[int]:
 
 
 def _set_isolation_level(level: str) -> None:
-    """Change the level of Octopii. A release without the option stays serializable."""
+    """Change the level of Octopii."""
     options = connection.settings_dict["OPTIONS"]
     if connection.vendor != "sqlite" or options.get("isolation_level", "serializable") == level:
         return
     options["isolation_level"] = level
-    try:
-        connection.get_connection_params()
-    except ImproperlyConfigured:
-        del options["isolation_level"]
-    else:
-        connection.close()
+    connection.close()
 
 
 def _serve(pipe: Connection) -> None:
