@@ -269,7 +269,7 @@ def test_text_of_jobs_stays_text(jobs):
 
 
 def test_workers_are_listed_page_by_page(octopii_cluster, monkeypatch):
-    """A queue selects among them. A node of 1.1, which rejects the tag of the query, is named as the cause."""
+    """A queue selects among them."""
     commands = Commands(octopii_cluster(None, nodes=1))
     monkeypatch.setattr("octopii.jobs.queries.MAX_LISTED_WORKERS", 1)
     assert commands.text("workers").startswith("there are no workers")
@@ -281,5 +281,3 @@ def test_workers_are_listed_page_by_page(octopii_cluster, monkeypatch):
         ["worker", "tasks", "running", "queues"],
         ["2", "0", "default,", "mail"],
     )
-    monkeypatch.setattr(job_command, "BrowseWorkers", lambda *fields: (99, *fields))
-    assert "1.1 or older" in str(commands.run("workers").stderr)

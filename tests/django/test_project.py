@@ -21,7 +21,6 @@ import pytest
 
 from octopii import BlockingClient, sql
 from octopii.django import DjangoSqlite
-from octopii.version import CLUSTER_VERSION
 from tests.cli.dev_process import Dev, get, is_reachable
 from tests.cli.processes import invoke
 from tests.django.project.parts import Both
@@ -160,14 +159,6 @@ def test_read_committed_passes_its_cases(project, octopii_cluster):
     project.run(f"{MIGRATE} shop --database=second")
     run = "import unittest; unittest.main('read_committed_cases', argv=['cases'])"
     assert "Ran 24 tests" in project.run(f'python manage.py shell -c "{run}"')
-
-
-def test_patterns_before_cluster_version_4(project, octopii_cluster, monkeypatch):
-    """During an upgrade, the lookups use `REGEXP`, as they did in release 1.2."""
-    monkeypatch.setattr("octopii.sql.state_machine.DJANGO_PATTERNS_VERSION", CLUSTER_VERSION + 1)
-    project.use(octopii_cluster(DjangoSqlite, nodes=1, election_timeout=1.0).addresses[1])
-    project.run(f"{MIGRATE} shop")
-    project.run('python manage.py shell -c "import old_patterns"')
 
 
 def test_tests_do_not_reach_the_cluster(project, octopii_cluster):

@@ -9,9 +9,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from octopii import BlockingWorker, CallTimeout, JobFailed, TypedStateMachine, query, task
 from octopii.http import HttpServer, job_reader, status_reader
 from octopii.jobs.limits import JobLimits
-from octopii.replica.calls.upgrades import UpgradeCoordinator
 from octopii.replica.status import limits
-from octopii.store.built_in import BuiltInState
 from tests.cli.processes import invoke
 from tests.http.requests import request
 from tests.support.waiting import wait_until
@@ -115,17 +113,13 @@ def test_a_hanging_apply_thread_leaves_the_last_numbers(octopii_cluster, monkeyp
         wait_until(lambda: metrics(server)["jobs", ODD_QUEUE, "queued"] == 2)
 
 
-@pytest.mark.parametrize("version", [1, BuiltInState.command_version])
-def test_a_cluster_without_jobs_is_not_asked_for_them(octopii_cluster, monkeypatch, version):
-    """Under cluster version 1, there can be none."""
-    create = UpgradeCoordinator.__init__
-    monkeypatch.setattr(UpgradeCoordinator, "__init__", lambda *given: create(*given[:-1], min(given[-1], version)))
+def test_a_cluster_without_jobs_is_not_asked_for_them(octopii_cluster):
     node = octopii_cluster(None, nodes=1).leader
     node.kv.put("a", b"1")
     with HttpServer(node) as server:
         assert request(server.url, "/v1/jobs/status").json["queues"] == []
         assert metrics(server)["store_jobs",] == 0
-    assert (node.status["cluster_version"], sum(node.status["statistics"]["queries"].values())) == (version, 0)
+    assert sum(node.status["statistics"]["queries"].values()) == 0
 
 
 def test_the_number_of_series_is_limited(octopii_cluster, monkeypatch):

@@ -6,6 +6,7 @@ from octopii.raft.messages import NORMAL, Entry
 from octopii.replica.apply.applier import Applier
 from octopii.replica.apply.work import ApplyWork
 from octopii.store.built_in import BuiltInState
+from octopii.version import CLUSTER_VERSION
 from octopii.wire import entries
 
 
@@ -42,13 +43,13 @@ class Raw(StateMachine):
 class Replica:
     """An applier with one session."""
 
-    def __init__(self, state_machine, **limits):
+    def __init__(self, state_machine, version=CLUSTER_VERSION, **limits):
         self.applier = Applier(
             state_machine, timer=lambda: 0.0, create_built_in=lambda: BuiltInState(job_limits=JobLimits(**limits))
         )
         self._sequence = 0
         self._session = self.run(entries.OpenSession(nonce=bytes(16), ttl_ns=10**12, max_sessions=1)).opened[0].session
-        self.run(entries.ActivateClusterVersion(2))
+        self.run(entries.ActivateClusterVersion(version))
 
     def run(self, item):
         """Apply an entry."""

@@ -22,6 +22,7 @@ from octopii.state_machine import ClockDriver, SnapshotChunks
 from octopii.store.built_in import BuiltInState
 from octopii.store.messages import FIRST_CLIENT_LEASE, EndLeases, decode_error, encode
 from octopii.store.store import StoreLimits
+from octopii.version import CLUSTER_VERSION
 
 START = 1_798_000_000.0
 
@@ -29,7 +30,9 @@ START = 1_798_000_000.0
 class Table:
     """`seconds` is the time since the start. `limits` are those of jobs, and `version` is the cluster's."""
 
-    def __init__(self, store_limits: dict[str, int] | None = None, *, version: int = 2, **limits: int) -> None:
+    def __init__(
+        self, store_limits: dict[str, int] | None = None, *, version: int = CLUSTER_VERSION, **limits: int
+    ) -> None:
         self.limits = StoreLimits(**(store_limits or {})), JobLimits(**limits)
         self.seconds = 0.0
         self.outage = 0.0
@@ -97,7 +100,7 @@ def done(job, result=b"\xc0", attempt=1):
 
 
 def add(one, arguments=b"", *, delay=0.0, priority=0, task="task", **options):
-    """Add a job with options of version 3."""
+    """Add a job with `EnqueueOptions`."""
     return one.enqueue(task, arguments, delay=delay, priority=priority, options=EnqueueOptions(**options))
 
 

@@ -46,7 +46,7 @@ def test_a_page_looks_at_few_jobs_however_many_there_are(monkeypatch, count, sca
     """A filter that few jobs match takes more pages. One that no job matches looks at none."""
     assert scanned <= queries.MAX_SCANNED_JOBS
     monkeypatch.setattr(queries, "MAX_SCANNED_JOBS", scanned)
-    table = Table(version=3)
+    table = Table()
     rare = [table.apply(Enqueue("rare", "mail", NO_ARGUMENTS)) for _ in range(3)]
     for _ in range(count // 1000):
         table.apply(EnqueueMany("common", "default", [NO_ARGUMENTS] * 1000))
@@ -64,7 +64,7 @@ def test_a_page_looks_at_few_jobs_however_many_there_are(monkeypatch, count, sca
 
 def test_pages_have_every_job_once_and_the_newest_first():
     """They mix the states, count by state whatever state is chosen, and leave the arguments out."""
-    table = Table(version=3)
+    table = Table()
     ids = [table.enqueue(delay=at % 2) for at in range(100)]
     table.apply(PauseQueue("default", is_paused=True))
     assert all_pages(table) == (ids[::-1], [50, 50])
@@ -75,7 +75,7 @@ def test_pages_have_every_job_once_and_the_newest_first():
 
 def test_workers_come_in_pages_with_their_first_tasks_and_jobs():
     """The numbers are those of all. A queue selects the workers that have one of its tasks."""
-    table, most = Table(version=3), queries.MAX_LISTED_PER_WORKER
+    table, most = Table(), queries.MAX_LISTED_PER_WORKER
     busy = table.join(*(f"task{at:02}" for at in range(most + 1)), queue="mail")
     jobs = [table.enqueue("task00") for _ in range(most + 2)]
     table.claim(busy, len(jobs))

@@ -200,7 +200,7 @@ def test_a_command_enqueues_with_the_options_of_version_3():
     class Reminders(Raw):
         task = limited.options(at=NOON, expires=60, unique=True, key="acme")
 
-    plain, replica = Reminders(), Replica(Reminders())
+    plain, replica = Reminders(), Replica(Reminders(), version=2)
     replica.call(b"early")
     replica.run(entries.ActivateClusterVersion(3))
     for words in (b"a b a", b"b"):

@@ -24,6 +24,7 @@ from octopii.jobs.messages import (
     Work,
 )
 from octopii.store.messages import encode
+from octopii.version import CLUSTER_VERSION
 from tests.jobs.tables import START, Table, add, done, take, work
 from tests.support.tracing import lines_of
 
@@ -32,7 +33,7 @@ from tests.support.tracing import lines_of
 
 def test_max_running_holds_across_workers():
     """The jobs that wait delay no other task. The end of a job, or of its worker, wakes another worker."""
-    one = Table(version=3)
+    one = Table()
     first, second = (one.join("task", limits=TaskLimits(2)) for _ in range(2))
     jobs = [one.enqueue() for _ in range(5)]
     assert (take(one, first, 1), take(one, second)) == (jobs[:1], jobs[1:2])
@@ -49,7 +50,7 @@ def test_max_running_holds_across_workers():
 @pytest.mark.parametrize("seed", range(3))
 def test_claims_take_the_first_jobs_that_the_limits_allow(seed):
     """A search through all jobs finds the same ones, while deploys change the limits."""
-    rng, one = random.Random(seed), Table(version=3)
+    rng, one = random.Random(seed), Table()
     limits, running, worker = TaskLimits(), [], 0
     for _ in range(150):
         one.seconds += 0.1
@@ -72,7 +73,7 @@ def test_claims_take_the_first_jobs_that_the_limits_allow(seed):
 
 def test_no_period_has_more_starts_than_the_rate():
     """And nearly as many start as it allows, although a window has a bounded size."""
-    one, starts = Table(version=3), []
+    one, starts = Table(), []
     worker = one.join(limits=TaskLimits(0, 100, 10.0))
     one.apply(EnqueueMany("task", "default", [b""] * 400))
     taken = []
@@ -87,7 +88,7 @@ def test_no_period_has_more_starts_than_the_rate():
 
 def test_a_rate_wakes_workers_and_forgets_its_keys():
     """Its starts survive a snapshot and a deploy, and the number of keys that it remembers has a limit."""
-    one, limits = Table(version=3, rate_keys=2), TaskLimits(0, 1, 60.0, per_key=True)
+    one, limits = Table(rate_keys=2), TaskLimits(0, 1, 60.0, per_key=True)
     worker = one.join(limits=limits)
     first, second, other = add(one, key="a"), add(one, key="a"), add(one, key="b")
     assert take(one, worker) == [first, other]
@@ -108,7 +109,7 @@ def test_a_rate_wakes_workers_and_forgets_its_keys():
 @pytest.mark.parametrize(("old", "new"), [(86_400.0, 10.0), (10.0, 3600.0)])
 def test_a_new_period_holds_for_earlier_starts(old, new):
     """Whoever corrects "1/d" to "1/10s" does not wait for a day, and a longer period is not exceeded."""
-    one = Table(version=3)
+    one = Table()
     worker, first, second = one.join(limits=TaskLimits(0, 1, old)), one.enqueue(), one.enqueue()
     assert take(one, worker) == [first]
     one.wait(5)
@@ -122,7 +123,7 @@ def test_a_new_period_holds_for_earlier_starts(old, new):
 
 def at_their_rate(keys):
     """Return a table in which each key has used up its rate of "1/d" and has a job that waits, and the worker."""
-    one = Table(version=3)
+    one = Table()
     worker = one.join(limits=TaskLimits(0, 1, 86_400.0, True))
     for key in range(keys):
         one.apply(EnqueueMany("task", "", [b""] * 2, options=EnqueueOptions(str(key))))
@@ -169,7 +170,7 @@ def test_a_new_rate_reaches_all_keys_in_steps(small_steps, new):
 
 def test_a_worker_of_1_1_keeps_the_limits():
     """It obeys them too, also as the only worker. A newer worker that declares none removes them."""
-    one = Table(version=3)
+    one = Table()
     jobs, new, old = [one.enqueue() for _ in range(3)], one.join(limits=TaskLimits(1)), one.join()
     one.leave(new)
     assert take(one, old) == jobs[:1]
@@ -181,7 +182,7 @@ def test_a_worker_of_1_1_keeps_the_limits():
 @pytest.mark.parametrize("is_cancelled", [False, True], ids=["timeout", "cancel"])
 def test_code_that_goes_on_counts_as_running(is_cancelled):
     """For `max_running` and for the next tick, until its worker says that it has ended, even if the job is gone."""
-    one = Table(version=3)
+    one = Table()
     worker = one.join(schedule="x", limits=TaskLimits(1))
     one.apply(Tick("task", "x", 0.0, START))
 
@@ -205,7 +206,7 @@ def test_code_that_goes_on_counts_as_running(is_cancelled):
 
 def test_a_job_that_its_worker_still_runs_delays_no_other_of_its_key():
     """The worker cannot take its retry yet, but it takes the next job."""
-    one = Table(version=3)
+    one = Table()
     worker, stuck = one.join(limits=TaskLimits(2, per_key=True)), add(one, key="a", priority=1)
     take(one, worker)
     following = add(one, key="a")
@@ -224,7 +225,7 @@ def test_jobs_that_wait_for_a_limit_cost_others_nothing(limits, waiting, keys):
     """A job behind them, of another key or task, runs as many lines of Python as one behind a few."""
 
     def cost(waiting, keys):
-        one = Table(version=3)
+        one = Table()
         worker = one.join("task", "other", limits=limits)
         for key in range(keys):
             one.apply(EnqueueMany("task", "", [b""] * (waiting // keys), options=EnqueueOptions(str(key))))
@@ -250,7 +251,7 @@ def test_jobs_that_wait_for_a_limit_cost_others_nothing(limits, waiting, keys):
 
 def test_unique_jobs_merge_until_they_start():
     """A merged request needs no room. Other arguments, and a request during a run or after it, make a job."""
-    one = Table(version=3, jobs=2)
+    one = Table(jobs=2)
     worker, first = one.join(), add(one, is_unique=True)
     other = add(one, b"other", is_unique=True)
     assert add(one, is_unique=True) == first != other
@@ -263,7 +264,7 @@ def test_unique_jobs_merge_until_they_start():
 
 def test_unique_jobs_of_different_keys_do_not_merge():
     """Each counts for the limit of its own key. A full queue takes only the request that is merged."""
-    one = Table(version=3, jobs=3)
+    one = Table(jobs=3)
     jobs = [add(one, is_unique=True, key=key) for key in ("a", "b", "")]
     one.load(one.snapshot())
     assert (len(set(jobs)), add(one, is_unique=True, key="b")) == (3, jobs[1])
@@ -273,7 +274,7 @@ def test_unique_jobs_of_different_keys_do_not_merge():
 
 def test_a_merged_request_is_neither_late_nor_lost():
     """The job is due as early, is as urgent, and expires as late as any of its requests."""
-    one = Table(version=3)
+    one = Table()
     job = add(one, is_unique=True, at=START + 100, expires=5.0)
     assert add(one, is_unique=True, delay=10.0, expires=5.0, priority=2) == job
     assert add(one, is_unique=True, delay=50.0, expires=5.0) == job
@@ -288,7 +289,7 @@ def test_a_merged_request_is_neither_late_nor_lost():
 
 def test_neither_an_outage_nor_a_restore_shifts_a_date():
     """They do shift a delay."""
-    one = Table(version=3)
+    one = Table()
     dated, delayed, past = add(one, at=START + 100), one.enqueue(delay=100.0), add(one, at=START - 1)
     assert (one.built_in.jobs.usage.wakeup_date, one.job(past).state) == (START + 100, "queued")
     one.load(one.snapshot(), b"another")
@@ -301,7 +302,7 @@ def test_neither_an_outage_nor_a_restore_shifts_a_date():
 
 def test_a_job_expires_unless_it_has_started():
     """The time counts from when it is due. A retry by hand runs it anyway."""
-    one = Table(version=3)
+    one = Table()
     worker, started = one.join(), add(one, expires=10.0)
     take(one, worker)
     one.claim(worker, 0, Outcome(started, 1, "delayed", 0.0))
@@ -316,7 +317,7 @@ def test_a_job_expires_unless_it_has_started():
 
 def test_an_outage_lets_no_delayed_job_expire_before_it_is_due():
     """The outage is longer than `expires`, and has ended long before the delay."""
-    one = Table(version=3)
+    one = Table()
     worker, job = one.join(), add(one, delay=3600.0, expires=60.0)
     one.outage = 120
     one.wait(3479)
@@ -328,7 +329,7 @@ def test_an_outage_lets_no_delayed_job_expire_before_it_is_due():
 def test_a_claim_takes_no_expired_job(monkeypatch):
     """The leader may not have written its entry yet. One claim passes over a bounded number of them."""
     monkeypatch.setattr(attempts, "MAX_TIMERS_PER_ENTRY", 2)
-    one = Table(version=3)
+    one = Table()
     worker, _, fresh = one.join(), [add(one, expires=1.0) for _ in range(3)], one.enqueue()
     one.outage = 1
     claimed = one.claim(worker, 10)
@@ -337,7 +338,7 @@ def test_a_claim_takes_no_expired_job(monkeypatch):
 
 def test_the_job_of_a_tick_has_a_priority_and_expires():
     """The time counts from the tick, so a job that catches up too late does not run."""
-    one = Table(version=3)
+    one = Table()
     worker = one.join(schedule="x")
     one.apply(Tick("task", "x", 0.0, START + 10))
     one.wait(30)
@@ -349,7 +350,7 @@ def test_the_job_of_a_tick_has_a_priority_and_expires():
 
 def test_many_jobs_are_made_together_or_not_at_all():
     """Unique ones merge with each other."""
-    one = Table(version=3, jobs=3)
+    one = Table(jobs=3)
     first, same, _ = one.apply(EnqueueMany("task", "", [b"a", b"a", b"b"], options=EnqueueOptions(is_unique=True)))
     before = one.snapshot()
     with pytest.raises(StoreFull):
@@ -362,7 +363,7 @@ def test_many_jobs_are_made_together_or_not_at_all():
 
 def test_a_postponed_job_has_not_failed():
     """It keeps its last error, and a repetition of the outcome does not postpone its next run."""
-    one = Table(version=3)
+    one = Table()
     worker, job = one.join(), one.enqueue()
     take(one, worker)
     take(one, worker, 1, Outcome(job, 1, "delayed", 0.0, error="OSError: no", error_type="OSError"))
@@ -378,7 +379,7 @@ def test_a_postponed_job_has_not_failed():
 
 def test_a_retry_by_hand_counts_postponements_anew():
     """Otherwise a job that has given up would do so again at once. The earlier ones still are no attempts."""
-    one = Table(version=3)
+    one = Table()
     worker, job = one.join(), one.enqueue()
     take(one, worker)
     (claimed,) = one.claim(worker, 1, Outcome(job, 1, "delayed", 0.0, is_postponed=True)).jobs
@@ -391,7 +392,7 @@ def test_a_retry_by_hand_counts_postponements_anew():
 
 def test_a_crash_blames_only_its_job():
     """It uses up no retry, and the job goes on running beside others."""
-    one = Table(version=3)
+    one = Table()
     worker, healthy, job = one.join(), one.enqueue(), one.enqueue()
     take(one, worker)
     for attempt in range(1, MAX_CRASHES + 1):
@@ -403,7 +404,7 @@ def test_a_crash_blames_only_its_job():
 
 def test_a_healthy_job_survives_others_that_kill_its_workers():
     """A new killer arrives for each worker. Only a job that was alone is blamed for good."""
-    one, killers = Table(version=3), []
+    one, killers = Table(), []
     healthy = one.enqueue()
     for number in range(20):
         killers += [one.enqueue()] if number < 4 else []
@@ -417,7 +418,7 @@ def test_a_healthy_job_survives_others_that_kill_its_workers():
 
 def test_one_busy_worker_makes_room_for_a_job_that_has_to_run_alone():
     """The other workers go on meanwhile. If one of them takes the job, the first is woken."""
-    one = Table(version=3)
+    one = Table()
     suspect = one.enqueue(priority=1)
     first, second = one.join(), one.join()
     own = {worker: [one.enqueue(priority=2)] for worker in (first, second)}
@@ -448,7 +449,7 @@ def lose_workers(one, count, *tasks):
 
 def test_a_suspect_that_waits_for_its_limit_delays_no_other():
     """A job of the same claim has taken its room."""
-    one = Table(version=3)
+    one = Table()
     _, other = one.enqueue(), one.enqueue("other")
     lose_workers(one, 2, "task", "other")
     worker, urgent = one.join("task", "other", limits=TaskLimits(1)), one.enqueue(priority=1)
@@ -460,7 +461,7 @@ def test_a_suspect_that_waits_for_its_limit_delays_no_other():
 )
 def test_a_backlog_leaves_room_for_a_job_that_has_to_run_alone(limits):
     """A busy worker would use each room in the claim that frees it. Jobs of other keys go on."""
-    one = Table(version=3)
+    one = Table()
     free, busy, long = one.join(limits=limits), one.join("task", "other"), one.enqueue("other")
     take(one, busy)
     alone, *_ = one.apply(EnqueueMany("task", "", [b""] * 20, options=EnqueueOptions("a")))
@@ -477,7 +478,7 @@ def test_a_backlog_leaves_room_for_a_job_that_has_to_run_alone(limits):
 
 def test_no_worker_stays_free_for_a_job_that_is_paused():
     """It had taken no others, because that job has to run alone."""
-    one = Table(version=3)
+    one = Table()
     worker, long = one.join("task", "other", queue="mail"), one.enqueue("other")
     take(one, worker)
     one.enqueue()
@@ -496,7 +497,7 @@ def test_no_worker_stays_free_for_a_job_that_is_paused():
 
 def test_tracebacks_cannot_fill_the_queue():
     """The oldest are dropped, and their jobs keep their errors."""
-    one = Table(version=3, size_bytes=100, traceback_bytes=250)
+    one = Table(size_bytes=100, traceback_bytes=250)
     worker, jobs = one.join(), []
     for _ in range(10):
         jobs.append(one.enqueue())
@@ -510,7 +511,7 @@ def test_tracebacks_cannot_fill_the_queue():
 
 def test_a_paused_queue_starts_no_job():
     """That holds for tasks that come later, and ends for a task that moves to another queue."""
-    one = Table(version=3)
+    one = Table()
     assert [one.apply(PauseQueue("default", True)) for _ in range(2)] == [True, False]
     one.load(one.snapshot())
     worker, job, moved = one.join("task", "moved"), one.enqueue(), one.enqueue("moved")
@@ -525,7 +526,7 @@ def test_a_paused_queue_starts_no_job():
 
 def test_the_totals_of_a_queue_outlast_its_tasks():
     """A task is forgotten, and another moves to a new queue, where it begins with none."""
-    one = Table(version=3)
+    one = Table()
     worker, jobs = one.join("gone", "moved"), [one.enqueue("gone"), one.enqueue("moved")]
     take(one, worker)
     one.claim(worker, 0, done(jobs[0]), Outcome(jobs[1], 1, "failed", 999.0))
@@ -539,7 +540,7 @@ def test_the_totals_of_a_queue_outlast_its_tasks():
 
 def test_stored_queues_have_a_limit():
     """Totals make room for a pause, and no pause is forgotten."""
-    one = Table(version=3, tasks=2)
+    one = Table(tasks=2)
     worker, job = one.join(), one.enqueue()
     take(one, worker)
     one.claim(worker, 0, done(job))
@@ -556,14 +557,15 @@ def test_stored_queues_have_a_limit():
 
 @pytest.mark.parametrize("command", [PauseQueue("default", True), EnqueueMany("task", "", [b""])])
 def test_new_commands_need_cluster_version_3(command):
-    """A node of 1.1 rejects them too."""
+    """Release 1.1 has rejected them, so a replay does too."""
     with pytest.raises(CommandError, match="cluster version 3"):
-        Table().apply(command)
+        Table(version=2).apply(command)
 
 
-def test_the_formats_of_version_3_are_as_documented():
+@pytest.mark.parametrize("version", [3, CLUSTER_VERSION])
+def test_the_formats_of_version_3_are_as_documented(version):
     """Logs and snapshots keep them, so a field may only be added at the end."""
-    one = Table(version=3)
+    one = Table(version=version)
     lease, limits = 1 << 62, [2, 5, 60.0, True]
     one.apply([21, lease, 15.0, "host", [["task", "mail", "", limits]], 0, 7])
     (job,) = one.apply([26, "task", "mail", [b"\x80"], 0.0, 3, ["acme", True, 0.0, 9.0], b"h"])
@@ -578,13 +580,13 @@ def test_the_formats_of_version_3_are_as_documented():
     assert encode([7, [["task", "acme", [[60.0, 1]], 1, 60.0, limits]]]) in one.snapshot()
 
 
-@pytest.mark.parametrize("version", [2, 3])
+@pytest.mark.parametrize("version", [2, 3, CLUSTER_VERSION])
 def test_a_job_is_cancelled_or_retried_only_in_the_named_state(version):
     """Release 1.1 does not see the state, so it counts only from cluster version 3 on."""
     one = Table(version=version)
     job = one.enqueue()
     one.claim(one.join(), 1)
     assert one.apply(CancelJob(job, "queued")) == (version == 2)
-    assert one.apply(CancelJob(job, "running")) == (version == 3)
+    assert one.apply(CancelJob(job, "running")) == (version >= 3)
     assert one.apply(RetryJob(job, "failed")) == (version == 2)
-    assert one.apply(RetryJob(job, "cancelled")) == (version == 3)
+    assert one.apply(RetryJob(job, "cancelled")) == (version >= 3)

@@ -9,6 +9,7 @@ from octopii.client.api.jobs import JobCalls
 from octopii.client.api.worker_calls import WorkerCalls
 from octopii.errors import LeaseEnded
 from octopii.jobs.messages import Claim, Claimed, GetJobStatus, Outcome, StatusRecord
+from octopii.version import CLUSTER_VERSION
 from octopii.worker.attempts import LocalAttempt
 from tests.jobs.tables import START, Table, add, take
 from tests.worker.idle_worker import Pair
@@ -35,7 +36,7 @@ def rejoin_and_die(table, worker, _job):
 
 
 @pytest.mark.parametrize("interrupt", [give_back, die, crash, rejoin_and_die])
-@pytest.mark.parametrize("version", [2, 3, 4])
+@pytest.mark.parametrize("version", [2, 3, 4, CLUSTER_VERSION])
 def test_an_interrupted_job_keeps_its_place_from_version_4_on(version, interrupt):
     """It has used an attempt, and it is the oldest job in the status. A snapshot loses nothing of that."""
     table = Table(version=version)
@@ -47,12 +48,12 @@ def test_an_interrupted_job_keeps_its_place_from_version_4_on(version, interrupt
     interrupt(table, worker, first)
     assert table.query(GetJobStatus(), StatusRecord).tasks[0].oldest_at == START
     order = [(job.id, job.attempt) for job in table.claim(table.join(), 2).jobs]
-    assert order == ([(first, 2), (second, 1)] if version == 4 else [(second, 1), (first, 2)])
+    assert order == ([(first, 2), (second, 1)] if version >= 4 else [(second, 1), (first, 2)])
 
 
 def test_a_date_that_comes_in_an_outage_passes_only_the_jobs_of_as_long_a_time():
     """Such jobs keep the order of their dates, and run before those that are enqueued when the cluster is back."""
-    table = Table(version=4)
+    table = Table()
     old, later, sooner = table.enqueue(), add(table, at=START + 120), add(table, at=START + 110)
     table.wait(100.0)
     recent = table.enqueue()
@@ -64,7 +65,7 @@ def test_a_date_that_comes_in_an_outage_passes_only_the_jobs_of_as_long_a_time()
 
 def test_a_job_whose_second_worker_dies_goes_to_the_end():
     """Otherwise it could kill each new worker before any other job has run."""
-    table = Table(version=4)
+    table = Table()
     killer, other = table.enqueue(), table.enqueue()
     for expected in (killer, killer, other):
         table.wait(1.0)
@@ -75,7 +76,7 @@ def test_a_job_whose_second_worker_dies_goes_to_the_end():
 
 def test_a_job_that_has_failed_goes_to_the_end():
     """Its retry becomes due when it fails."""
-    table = Table(version=4)
+    table = Table()
     worker, first, second = table.join(), table.enqueue(), table.enqueue()
     take(table, worker, 1)
     table.wait(1.0)
@@ -84,7 +85,7 @@ def test_a_job_that_has_failed_goes_to_the_end():
 
 def test_a_job_whose_claim_has_no_reply_returns_as_it_was():
     """It still merges and expires."""
-    pair = Pair(version=4)
+    pair = Pair()
     table, job = pair.table, add(pair.table, is_unique=True, expires=5.0)
     before = table.job(job)
     table.wait(1.0)
@@ -98,7 +99,7 @@ def test_a_job_whose_claim_has_no_reply_returns_as_it_was():
 
 
 def test_version_3_ignores_which_jobs_have_begun():
-    """Its members may be of release 1.2."""
+    """Release 1.2 did, so a replay does too."""
     pair = Pair(version=3)
     job = pair.table.enqueue()
     pair.table.apply(pair.claims.begin([], 1))
@@ -108,7 +109,7 @@ def test_version_3_ignores_which_jobs_have_begun():
 @pytest.mark.parametrize("is_applied", [False, True])
 def test_an_attempt_that_has_begun_counts_once_although_claims_are_lost(is_applied):
     """The lost claim gives the job back and takes it again. The worker forgets the attempt after the next reply."""
-    pair = Pair(version=4)
+    pair = Pair()
     job = pair.table.enqueue()
     pair.claims.begun.update(pair.claim())
     assert pair.claim(running=[job]) == []

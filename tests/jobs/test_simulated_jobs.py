@@ -4,11 +4,10 @@ import itertools
 
 import pytest
 
-from octopii.errors import VersionNotActive
 from octopii.jobs.messages import AddWorker, Claim, DeclaredTask, Enqueue, JobCommand, TaskLimits
 from octopii.sim.simulation import Simulation, SimulationRun
 from octopii.store.messages import FIRST_CLIENT_LEASE, encode
-from octopii.version import CLUSTER_VERSION, JOBS_VERSION
+from octopii.version import CLUSTER_VERSION
 from tests.replica.clusters import Cluster
 
 
@@ -46,23 +45,6 @@ def test_jobs_outlast_bad_links_and_dead_workers() -> None:
 def test_a_restored_cluster_goes_on_with_its_jobs() -> None:
     """The backup has them, and no id is used again."""
     assert any(run.injected["cluster restored"] for run in [run_jobs("rebuilds", seed) for seed in (100, 101, 103)])
-
-
-def test_no_job_enters_the_log_while_a_member_is_old() -> None:
-    """The client hears why."""
-    cluster = Cluster(1, start=False)
-    cluster.nodes[3].cluster_version = JOBS_VERSION - 1
-    cluster.start()
-    call = cluster.client().propose(encode(Enqueue("task", "", b"")), min_version=JOBS_VERSION, for_store=True)
-    cluster.wait(call)
-    assert isinstance(call.error, VersionNotActive)
-    assert all(node.applier.state.built_in.jobs.capture() is None for node in cluster.nodes.values())
-
-
-@pytest.mark.integration
-def test_a_worker_with_limits_waits_for_their_cluster_version() -> None:
-    """In this run it joins during an upgrade. The simulator has to send the version, as a real client does."""
-    Simulation(seed=747, profile="upgrade").run()
 
 
 @pytest.mark.integration

@@ -5,6 +5,7 @@ import random
 import msgspec
 import pytest
 import xxhash
+from msgspec.structs import replace
 
 from octopii.environment import Environment
 from octopii.errors import CommandError, LeaseEnded, StoreFull
@@ -46,6 +47,7 @@ from octopii.store.messages import (
     query_subject,
     queue_name,
 )
+from octopii.version import CLUSTER_VERSION
 from tests.jobs.tables import START, Table, done
 from tests.support.tracing import lines_of
 
@@ -125,11 +127,20 @@ def results_of(one, asked):
     return {query: one.built_in.query(query) for query in asked}
 
 
+def replicated_status(one):
+    """The status without the count of unfit jobs, which by design is in no snapshot."""
+    status = one.query(GetJobStatus(), StatusRecord)
+    return replace(status, tasks=[replace(task, unfit=0) for task in status.tasks])
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize(("seed", "upgrade_at", "version"), [(0, 400, 3), (1, 150, 3), (2, 0, 3), (3, 50, 4)])
+@pytest.mark.parametrize(
+    ("seed", "upgrade_at", "version"),
+    [(0, 400, 3), (1, 150, 3), (2, 0, 3), (3, 50, CLUSTER_VERSION), (4, 0, CLUSTER_VERSION)],
+)
 def test_a_restored_table_behaves_as_the_original(seed, upgrade_at, version):
     """At any point, byte for byte. A rejected command changes nothing, and no observed query changes unnoticed."""
-    rng, one, other = random.Random(seed), Table(**SMALL), Table(**SMALL)
+    rng, one, other = random.Random(seed), Table(version=2, **SMALL), Table(**SMALL)
     effect(one, Enqueue("a", "q", b""))
     for step in range(400):
         if step == upgrade_at:
@@ -144,8 +155,9 @@ def test_a_restored_table_behaves_as_the_original(seed, upgrade_at, version):
         assert effect(other, command) == expected
         assert other.snapshot() == one.snapshot()
         assert not isinstance(result, str) or one.snapshot() == before
-        asked = [*seen, encode(GetJobStatus()), encode(ListJobs())]
+        asked = [*seen, encode(ListJobs())]
         assert results_of(one, asked) == results_of(other, asked)
+        assert replicated_status(one) == replicated_status(other)
         for query, found in results_of(one, seen).items():
             if found != seen[query] and query_subject(query) not in subjects:  # only news are worth a wake-up
                 old, new = map(msgspec.msgpack.decode, (seen[query], found))
@@ -155,7 +167,7 @@ def test_a_restored_table_behaves_as_the_original(seed, upgrade_at, version):
 
 def version_2_history(seed, steps):
     """Yield the time, a random command with all fields of version 3, and its result under version 2."""
-    rng, one = random.Random(seed), Table(**SMALL)
+    rng, one = random.Random(seed), Table(version=2, **SMALL)
     for _ in range(steps):
         one.seconds += rng.choice((0, 0.1, 0.7) * 20 + (15 * 86_400,))
         command = random_command(rng, one)
@@ -175,7 +187,7 @@ def test_cluster_version_2_applies_as_release_1_1():
 @pytest.mark.slow
 def test_malformed_commands_are_rejected_whole():
     """Any field may have any value. What is accepted can be saved, restored and listed."""
-    rng, one = random.Random(1), Table(version=3, **SMALL)
+    rng, one = random.Random(1), Table(**SMALL)
     odd = (None, -1, 0, 2**63 - 1, 2**64 - 1, 1e308, float("nan"), float("inf"), "", "x" * 256, b"", [], [[]], [0, 0])
     one.enqueue()
     for _ in range(1500):
@@ -307,15 +319,16 @@ def test_failed_jobs_cannot_fill_the_queue_for_good():
     one.enqueue()
 
 
-def test_a_full_queue_records_outcomes_without_their_large_parts():
-    """So its bytes stay bounded, and its jobs still finish."""
-    one = Table(size_bytes=100)
+@pytest.mark.parametrize(("version", "traceback"), [(2, ""), (CLUSTER_VERSION, "trace")])
+def test_a_full_queue_records_outcomes_without_their_large_parts(version, traceback):
+    """So its bytes stay bounded, and its jobs still finish. From version 3 on, tracebacks have room of their own."""
+    one = Table(version=version, size_bytes=100)
     jobs, worker = [one.enqueue(key=key) for key in "abc"], one.join()
     one.claim(worker, 3)
     failure = Outcome(jobs[2], 1, "failed", 9.0, b"", "error", "trace")
     one.claim(worker, 0, done(jobs[0], bytes(200)), done(jobs[1], bytes(200)), failure)
     found = [(each.state, len(each.result), each.traceback) for each in map(one.job, jobs)]
-    assert found == [("succeeded", 200, ""), ("succeeded", 0, ""), ("failed", 0, "")]
+    assert found == [("succeeded", 200, ""), ("succeeded", 0, ""), ("failed", 0, traceback)]
 
 
 def test_one_command_does_bounded_work(monkeypatch):
@@ -412,9 +425,9 @@ def test_a_restored_cluster_uses_no_id_again():
     assert one.job(kept).state == "queued"
 
 
-def test_the_stored_formats_are_as_documented():
+def test_the_formats_of_version_2_are_as_documented():
     """Logs and snapshots keep them, so a field may only be added at the end."""
-    one, lease = Table(), LEASES[0]
+    one, lease = Table(version=2), LEASES[0]
     one.apply([21, lease, 15.0, "host", [["task", "mail", "daily"]], 0, 7])
     job = one.apply([20, "task", "mail", b"\x80", 0.0, 3, "key"])
     assert one.apply([22, lease, 1, [], [], 2]) == [[[job, "task", b"\x80", 1, 0, START, 0.0]], False, [], []]

@@ -1,7 +1,6 @@
 """Parts of a composite whose hooks can fail, and an applier that runs them."""
 
-from octopii.wire import entries
-from tests.jobs.enqueuing import Raw, Replica, note
+from tests.jobs.enqueuing import Raw, note
 
 
 class Part(Raw):
@@ -30,9 +29,3 @@ class Part(Raw):
     def digest(self):
         """Return the name."""
         return self._result(self.name.encode())
-
-
-def replica_with(state_machine, version=5):
-    replica = Replica(state_machine)
-    replica.run(entries.ActivateClusterVersion(version))
-    return replica

@@ -12,10 +12,11 @@ from octopii.machines import (
 )
 from octopii.replica.apply.work import WakeupWork
 from octopii.sim.checks.invariants import snapshot_bytes
+from octopii.version import CLUSTER_VERSION
 from octopii.wire import entries
 from octopii.wire.requests import CompactRequest
-from tests.jobs.enqueuing import Raw, note
-from tests.machines.failing_parts import Part, replica_with
+from tests.jobs.enqueuing import Raw, Replica, note
+from tests.machines.failing_parts import Part
 from tests.replica.clusters import Cluster
 
 
@@ -51,7 +52,7 @@ COMPACTED = WRAPPERS | {"held": lambda *parts: Holder(composite(*parts))}
 @pytest.mark.parametrize("wrapper", COMPACTED)
 def test_a_part_that_fails_to_compact_loses_only_its_own_jobs(wrapper):
     """The parts before it and after it are compacted, and get their jobs."""
-    replica = replica_with(COMPACTED[wrapper](*three_parts()))
+    replica = Replica(COMPACTED[wrapper](*three_parts()))
     replica.run(entries.Compact())
     assert replica.texts == ["first", "last"]
 
@@ -60,7 +61,7 @@ def test_a_part_that_fails_to_compact_loses_only_its_own_jobs(wrapper):
 def test_a_compaction_of_cluster_version_4_replays_as_it_ran(wrapper):
     """It ends at the failing part, and makes no job."""
     parts = three_parts()
-    replica = replica_with(COMPACTED[wrapper](*parts), version=4)
+    replica = Replica(COMPACTED[wrapper](*parts), version=4)
     replica.run(entries.Compact())
     assert ([part.compactions for part in parts], replica.texts) == ([1, 0, 0], [])
 
@@ -74,7 +75,7 @@ def test_a_composite_whose_own_compact_fails_keeps_the_jobs_of_its_parts():
             super().compact()
             raise ValueError
 
-    replica = replica_with(Shop({"a": lambda: Part("part")}))
+    replica = Replica(Shop({"a": lambda: Part("part")}))
     replica.run(entries.Compact())
     assert replica.texts == ["part"]
 
@@ -82,39 +83,39 @@ def test_a_composite_whose_own_compact_fails_keeps_the_jobs_of_its_parts():
 @pytest.mark.parametrize("item", [entries.Compact(), entries.CompareDigests()])
 def test_a_local_error_of_a_part_halts_the_replica(item):
     """The ordinary exception of an earlier part does not hide it."""
-    replica = replica_with(composite(Part("a", ValueError), Part("b", MemoryError)))
+    replica = Replica(composite(Part("a", ValueError), Part("b", MemoryError)))
     assert replica.run(item).failure.reason == "MemoryError: b"
 
 
-@pytest.mark.parametrize("version", [4, 5])
+@pytest.mark.parametrize("version", [4, 5, CLUSTER_VERSION])
 def test_an_incremental_snapshot_replays_a_failed_compaction_as_it_ran(version):
     """The last part is compacted in the restore exactly if it was compacted on the replica."""
     state_machine = IncrementalStateMachine(lambda: composite(*three_parts()))
-    replica = replica_with(state_machine, version)
+    replica = Replica(state_machine, version)
     snapshot_bytes(state_machine)
     replica.run(entries.Compact())
     state_machine.restore(memoryview(snapshot_bytes(state_machine)))
-    assert state_machine.inner["2"].compactions == (version == 5)
+    assert state_machine.inner["2"].compactions == (version >= 5)
 
 
 @pytest.mark.parametrize("wrapper", WRAPPERS)
 @pytest.mark.parametrize("fault", [{"error": ValueError}, {"wakeup": math.nan}, {"wakeup": "soon"}, {"wakeup": 1.0}])
 def test_the_wakeup_of_a_part_is_not_hidden_by_another_part(wrapper, fault):
     """The other part raises, returns no time, or returns a time that its compaction has left in the past."""
-    replica = replica_with(WRAPPERS[wrapper](Part("a", **fault), Part("b", wakeup=7.0)))
+    replica = Replica(WRAPPERS[wrapper](Part("a", **fault), Part("b", wakeup=7.0)))
     replica.applier.state.time = entries.ReplicatedTime(monotonic=2 * 10**9)
     replica.run(entries.Compact())
     assert replica.applier.run(WakeupWork()).wakeup == 7.0
 
 
-@pytest.mark.parametrize("version", [4, 5])
+@pytest.mark.parametrize("version", [4, 5, CLUSTER_VERSION])
 def test_the_digest_of_a_part_is_compared_although_another_part_raises(version):
-    """This holds from cluster version 5 on; an older member reports only the exception."""
+    """This holds from cluster version 5 on; an earlier entry reports only the exception."""
     one, other = (
-        replica_with(composite(Part("a", ValueError), Part(name)), version).run(entries.CompareDigests()).digests
+        Replica(composite(Part("a", ValueError), Part(name)), version).run(entries.CompareDigests()).digests
         for name in "bc"
     )
-    assert (one != other) == (version == 5)
+    assert (one != other) == (version >= 5)
 
 
 @pytest.mark.parametrize("hook", ["digest", "next_wakeup"])
@@ -126,7 +127,7 @@ def test_a_direct_call_gets_the_exception_of_a_part(hook):
 
 def test_the_exception_of_a_part_fails_the_compaction():
     """So the node logs it and warns, although the later parts have succeeded."""
-    result = replica_with(composite(*three_parts())).run(entries.Compact())
+    result = Replica(composite(*three_parts())).run(entries.Compact())
     assert result.compaction_error == "ValueError"
 
 

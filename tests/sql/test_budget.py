@@ -5,6 +5,7 @@ import pytest
 from octopii.sql.engine import budget
 from octopii.sql.flags import encode_flags
 from octopii.sql.messages import Execute, NeedsTry, Result, Statement, decode_reply, encode
+from octopii.version import CLUSTER_VERSION
 from tests.sql.differential.members import apply, create_member
 from tests.sql.long_queries import numbers
 
@@ -93,14 +94,20 @@ def test_executemany_needs_a_trial_only_with_a_trigger():
     assert execute(member, "INSERT INTO sale VALUES (?)", MANY) == NeedsTry()
 
 
-@pytest.mark.parametrize(("version", "has_budget"), [(6, True), (7, False)])
+@pytest.mark.parametrize(("version", "has_budget"), [(6, True), (CLUSTER_VERSION, False)])
 def test_budget_needs_a_new_cluster_and_a_new_client(version, has_budget):
     """Members of 1.5 would run the statement, and its clients would not understand the reply."""
     assert execute(shop(cluster_version=version), JOIN, has_budget=has_budget).row_count == 1
 
 
 @pytest.mark.parametrize(
-    ("version", "rows", "reply"), [(7, 20_000, NeedsTry), (8, 100_000, Result), (8, 500_000, NeedsTry)]
+    ("version", "rows", "reply"),
+    [
+        (7, 20_000, NeedsTry),
+        (8, 100_000, Result),
+        (CLUSTER_VERSION, 100_000, Result),
+        (CLUSTER_VERSION, 500_000, NeedsTry),
+    ],
 )
 def test_budget_is_wider_from_version_8_on(version, rows, reply):
     """An entry of version 7 replays as it ran."""

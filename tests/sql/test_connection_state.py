@@ -7,7 +7,7 @@ import pytest
 from octopii import sql
 from octopii.sql.engine import database
 from octopii.sql.messages import Counters, Execute, Failure, Statement, Transaction, Try, decode_reply, encode
-from octopii.version import CONNECTION_STATE_VERSION, EMPTY_ROWS_VERSION
+from octopii.version import CLUSTER_VERSION, CONNECTION_STATE_VERSION, EMPTY_ROWS_VERSION
 from tests.sql.differential.members import apply, create_member
 from tests.sql.member import SEED, Member
 
@@ -72,7 +72,7 @@ def commit(member, texts):
     return apply(member, encode(Execute(statements(texts), foreign_keys=True, turn=0)))
 
 
-def member_with(setup, tried=(), *, version=CONNECTION_STATE_VERSION, foreign_keys=True):
+def member_with(setup, tried=(), *, version=CLUSTER_VERSION, foreign_keys=True):
     member = create_member(cluster_version=version)
     assert not isinstance(decode_reply(commit(member, setup)[0]).reply, Failure)
     member.query(Try(Transaction(0.0, SEED, statements(tried), [], foreign_keys, turn=0)))
@@ -80,14 +80,17 @@ def member_with(setup, tried=(), *, version=CONNECTION_STATE_VERSION, foreign_ke
 
 
 @pytest.mark.slow_variants
-@pytest.mark.parametrize("version", [CONNECTION_STATE_VERSION - 1, CONNECTION_STATE_VERSION])
+@pytest.mark.parametrize(
+    ("version", "later_version"),
+    [(CLUSTER_VERSION, CLUSTER_VERSION), (CONNECTION_STATE_VERSION - 1, CONNECTION_STATE_VERSION)],
+)
 @pytest.mark.parametrize("case", CASES)
-def test_trial_leaves_no_trace(case, version):
+def test_trial_leaves_no_trace(case, version, later_version):
     """Neither does a trial from before the upgrade."""
     setup, tried, later = CASES[case]
     leader = member_with(setup, tried, version=version)
     follower = member_with(setup, version=version)
-    leader.environment.cluster_version = follower.environment.cluster_version = CONNECTION_STATE_VERSION
+    leader.environment.cluster_version = follower.environment.cluster_version = later_version
     assert commit(leader, later) == commit(follower, later)
 
 
@@ -155,7 +158,7 @@ EMPTY_ROWS = {  # the option of the table, and what writes the row
 }
 
 
-def with_empty_row(case="empty text", version=EMPTY_ROWS_VERSION):
+def with_empty_row(case="empty text", version=CLUSTER_VERSION):
     """Return two members that have committed a row without a word. Only the second has restarted since."""
     option, writes = EMPTY_ROWS[case]
     setup = [

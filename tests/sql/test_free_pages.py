@@ -17,6 +17,7 @@ from octopii.sql.engine.frozen import freeze
 from octopii.sql.messages import Execute, Result, Statement, Transaction, Try, decode_reply, encode
 from octopii.state_machine import environment_of
 from octopii.testing.cluster import LocalCluster
+from octopii.version import CLUSTER_VERSION
 from tests.node.cluster import wait_for_cluster_version
 from tests.sql.long_queries import numbers
 from tests.sql.member import Member
@@ -211,12 +212,13 @@ def test_members_that_shrink_at_different_times_give_the_same_results(monkeypatc
     assert sizes[0] > sizes[1]
 
 
-def test_all_members_begin_at_the_same_point():
-    """It shows in `rootpage`. The database has to be empty, under cluster version 3, whoever has restarted."""
+@pytest.mark.parametrize("version", [3, CLUSTER_VERSION])
+def test_all_members_begin_at_the_same_point(version):
+    """It shows in `rootpage`. The database has to be empty, from cluster version 3 on, whoever has restarted."""
     first_page, member = "SELECT min(rootpage) FROM sqlite_schema", Member()
     environment_of(member.state_machine.clock).cluster_version = 2
     assert member.execute("CREATE TABLE t (a)", first_page).rows == [(2,)]
-    environment_of(member.state_machine.clock).cluster_version = 3
+    environment_of(member.state_machine.clock).cluster_version = version
     assert member.execute(first_page).rows == [(2,)]
     member.execute("DROP TABLE t")
     for each in (member.restored(), member):

@@ -37,6 +37,7 @@ from octopii.sql.messages import (
 from octopii.store import messages as store_messages
 from octopii.store.built_in import BuiltInState
 from octopii.testing.cluster import LocalCluster
+from octopii.version import CLUSTER_VERSION
 from tests.node.cluster import wait_for_cluster_version
 from tests.sql.long_queries import numbers
 from tests.sql.member import Member
@@ -197,6 +198,7 @@ class Holder(Member):
     def __init__(self):
         super().__init__(TABLE)
         self.store = BuiltInState()
+        self.store.version = CLUSTER_VERSION
         key = store_messages.attempt_key(store_messages.queue_name(*TURN), LEASE)
         attempt = store_messages.KeyChange(key, encode(store_messages.Attempt(1, "transaction")), LEASE)
         self.store.apply(encode(store_messages.Write([attempt], leases=[store_messages.NewLease(LEASE, 15.0)])))

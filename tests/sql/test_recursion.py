@@ -5,6 +5,7 @@ import pytest
 from octopii.machine_api.background import QueryInterrupted
 from octopii.sql.engine import recursion
 from octopii.sql.flags import encode_flags
+from octopii.version import CLUSTER_VERSION
 from tests.sql.member import Member
 from tests.sql.mistakes import document_with_trigger
 
@@ -18,12 +19,12 @@ def low_limits(monkeypatch):
     monkeypatch.setattr(recursion, "MAX_TRIAL_GROWTH_BYTES", 8 << 20)
 
 
-@pytest.mark.parametrize("version", [6, 7])
+@pytest.mark.parametrize("version", [6, 7, CLUSTER_VERSION])
 def test_recursion_on_a_large_row_ends_early_from_version_7_on(version):
     """Before that, it fails at the full depth, with the released text."""
     member = Member(*document_with_trigger("AFTER", 100_000))
     member.environment.cluster_version = version
-    assert ("MAX_RECURSION_BYTES" in member.execute(RECURSIVE + UPDATE).message) is (version == 7)
+    assert ("MAX_RECURSION_BYTES" in member.execute(RECURSIVE + UPDATE).message) is (version >= 7)
 
 
 def test_recursion_has_its_full_depth_again_after_that_error():

@@ -114,8 +114,6 @@ def test_a_snapshot_has_the_state_of_its_start() -> None:
         ['CREATE TRIGGER g AFTER INSERT ON t BEGIN UPDATE t SET a = "time" /**/ (\'now\', "UTC"); END'],
         [Statement("SELECT ?, datetime(min(1, 2), ?)", [[1, "LocalTime"]])],
         [Statement("SELECT datetime('now', :zone)", [{"zone": "UTC"}])],
-        ["CREATE TABLE u (a DEFAULT (sin(1)))", "INSERT INTO u DEFAULT VALUES"],
-        ["ALTER TABLE t ADD COLUMN b AS (exp(a))", "SELECT b FROM t"],
         ["CREATE VIRTUAL TABLE f USING fts5(a)", "INSERT INTO f VALUES ('x')", "SELECT rank FROM f('x')"],
         ["CREATE VIRTUAL TABLE temp.f USING fts5(a)"],
         ["CREATE VIRTUAL TABLE temp.f USING fts3tokenize(simple)"],
@@ -131,11 +129,24 @@ def test_a_snapshot_has_the_state_of_its_start() -> None:
 def test_detours_are_refused_too(statements: list[str | Statement]) -> None:
     """Defaults, views, triggers, parameters and other names do not lead to what differs between hosts."""
     member = Member()
-    member.state_machine.clock.octopii_environment.cluster_version = 2  # which still refuses `sin` and `exp`
     member.execute("CREATE TABLE t (a)", "INSERT INTO t VALUES (1)")
     reply = member.execute(*statements)
     assert isinstance(reply, Failure)
     assert "refused" in reply.message
+
+
+@pytest.mark.parametrize(
+    "statements",
+    [
+        ["CREATE TABLE u (a DEFAULT (sin(1)))", "INSERT INTO u DEFAULT VALUES"],
+        ["ALTER TABLE t ADD COLUMN b AS (exp(a))", "SELECT b FROM t"],
+    ],
+)
+def test_cluster_version_2_refuses_detours_to_mathematical_functions(statements: list[str]) -> None:
+    member = Member()
+    member.environment.cluster_version = 2
+    member.execute("CREATE TABLE t (a)", "INSERT INTO t VALUES (1)")
+    assert "refused" in member.execute(*statements).message
 
 
 @pytest.mark.slow_variants

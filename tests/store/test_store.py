@@ -47,10 +47,17 @@ from octopii.store.messages import (
 )
 from octopii.store.store import EPOCH_SECONDS, Changes, Compacted, StoreLimits
 from octopii.testing import ManualClock, check_determinism
-from octopii.version import LOCK_ROOM_VERSION, QUICK_GRANT_VERSION
+from octopii.version import CLUSTER_VERSION, LOCK_ROOM_VERSION, QUICK_GRANT_VERSION
 
 NOW = 1_798_000_000.0
 LEASE = FIRST_CLIENT_LEASE + 7
+
+
+def new_store(limits: StoreLimits | None = None, *, version: int = CLUSTER_VERSION) -> BuiltInState:
+    """An empty store in which a cluster version is active."""
+    store = BuiltInState(limits or StoreLimits())
+    store.version = version
+    return store
 
 
 def write(store: BuiltInState, changes: dict[str, bytes | None], **options: object) -> Written:
@@ -82,7 +89,7 @@ def changed_keys(found: Changes | Compacted | None) -> list[tuple[int, str]]:
 
 def test_each_change_takes_the_next_revision() -> None:
     """A put returns its revision; deleting a missing key changes nothing."""
-    store = BuiltInState()
+    store = new_store()
     assert write(store, {"a": b"1", "b": b"2"}) == Written(2, 2)
     assert write(store, {"missing": None}) == Written(2, 0)
     assert write(store, {"a": b"3"}) == Written(3, 1)
@@ -95,7 +102,7 @@ def test_each_change_takes_the_next_revision() -> None:
 
 def test_a_write_that_expects_another_revision_changes_nothing() -> None:
     """The error names the key and its revision, and 0 stands for a missing key."""
-    store = BuiltInState()
+    store = new_store()
     write(store, {"a": b"1"})
     for expected in (0, 2):
         with pytest.raises(Conflict, match="key 'a' has revision 1") as error:
@@ -109,7 +116,7 @@ def test_a_write_that_expects_another_revision_changes_nothing() -> None:
 
 def test_a_prefix_that_was_read_conflicts_when_a_key_is_put_or_deleted() -> None:
     """Changes elsewhere do not matter."""
-    store = BuiltInState()
+    store = new_store()
     write(store, {"p/a": b"", "p/b": b"", "q": b""})
     seen = [PrefixRead("p/", 2, 2)]
     write(store, {"q": b"other"})
@@ -126,7 +133,7 @@ def test_a_prefix_that_was_read_conflicts_when_a_key_is_put_or_deleted() -> None
 
 def test_a_prefix_is_read_in_pages_in_sorted_order() -> None:
     """The next page begins at the key that did not fit. Reserved keys are only found by their own prefix."""
-    store = BuiltInState()
+    store = new_store()
     names = [f"k/{number:03}" for number in range(50)]
     write(store, dict.fromkeys(random.Random(1).sample([*names, "j", "l", "\0lock\0a"], 53), b"x"))
     assert keys_of(store, "k/") == names
@@ -143,7 +150,7 @@ def test_a_prefix_is_read_in_pages_in_sorted_order() -> None:
 
 def test_a_lease_deletes_its_keys_in_one_transaction() -> None:
     """A key that was put again without the lease stays. Ending a lease twice changes nothing."""
-    store = BuiltInState()
+    store = new_store()
     store.apply(encode(Write([], leases=[NewLease(LEASE, 15.0)])))
     store.apply(encode(Write([KeyChange(key, b"", LEASE) for key in ("b", "a", "c")])))
     write(store, {"c": b"kept"})
@@ -159,7 +166,7 @@ def test_a_lease_deletes_its_keys_in_one_transaction() -> None:
 
 def test_a_key_with_a_ttl_has_a_lease_of_its_own() -> None:
     """Each put replaces that lease, so its time starts again. It ends with the key."""
-    store = BuiltInState()
+    store = new_store()
     for revision in (1, 2):
         store.apply(encode(Write([KeyChange("alive", b"", ttl=15.0)])))
         assert store.store.leases == {revision: 15.0}
@@ -176,7 +183,7 @@ def test_a_key_with_a_ttl_has_a_lease_of_its_own() -> None:
 
 def test_the_leader_s_minimum_holds_for_every_ttl() -> None:
     """A shorter one is refused, with the minimum; so are times that are no times."""
-    store = BuiltInState()
+    store = new_store()
     for command in (Write([KeyChange("a", b"", ttl=9.9)]), Write([], leases=[NewLease(LEASE, 9.9)])):
         with pytest.raises(TtlTooShort, match=r"9.9 s is too short: the minimum is 10 s") as error:
             store.apply(encode(command), minimum_ttl=10.0)
@@ -192,7 +199,7 @@ def test_the_leader_s_minimum_holds_for_every_ttl() -> None:
 
 def test_a_full_store_refuses_more_and_still_accepts_less() -> None:
     """Each limit has its error; deleting keys and replacing values by shorter ones always works."""
-    store = BuiltInState(StoreLimits(keys=2, size_bytes=2_000, leases=1))
+    store = new_store(StoreLimits(keys=2, size_bytes=2_000, leases=1))
     write(store, {"a": b"", "b": bytes(1_500)})
     with pytest.raises(StoreFull, match="2 of 2 keys") as error:
         write(store, {"c": b""})
@@ -214,7 +221,7 @@ def test_what_one_command_deletes_is_limited(monkeypatch: pytest.MonkeyPatch) ->
     """A lease takes a limited number of keys. The leader ends a lease again if the command had enough to do."""
     monkeypatch.setattr(store_module, "MAX_LEASE_KEYS", 3)
     monkeypatch.setattr(store_module, "MAX_CHANGES", 4)
-    store, leases = BuiltInState(), [LEASE, LEASE + 1, LEASE + 2]
+    store, leases = new_store(), [LEASE, LEASE + 1, LEASE + 2]
     store.apply(encode(Write([], leases=[NewLease(lease, 15.0) for lease in leases])))
     for lease, count in zip(leases, (3, 2, 1), strict=True):
         store.apply(encode(Write([KeyChange(f"{lease}/{number}", b"", lease) for number in range(count)])))
@@ -230,7 +237,7 @@ def test_what_one_command_deletes_is_limited(monkeypatch: pytest.MonkeyPatch) ->
 
 def test_an_invalid_write_changes_nothing() -> None:
     """The store itself checks what clients check first."""
-    store = BuiltInState()
+    store = new_store()
     for change in (
         KeyChange("", b""),
         KeyChange("k" * (MAX_KEY_CHARACTERS + 1), b""),
@@ -260,7 +267,7 @@ def test_an_invalid_write_changes_nothing() -> None:
 
 def test_the_history_has_every_change_of_the_chosen_keys() -> None:
     """A read continues after any revision, and never ends inside a transaction."""
-    store = BuiltInState()
+    store = new_store()
     write(store, {"a/1": b"", "b": b"", "\0lock": b""})
     write(store, {"a/1": None, "a/2": b""})
     assert changed_keys(store.store.changes("a/", 0, is_prefix=True)) == [(1, "a/1"), (4, "a/1"), (5, "a/2")]
@@ -274,7 +281,7 @@ def test_the_history_has_every_change_of_the_chosen_keys() -> None:
 @pytest.mark.parametrize("limits", [StoreLimits(history_changes=100), StoreLimits(history_bytes=21_000)])
 def test_the_history_drops_whole_transactions(limits: StoreLimits) -> None:
     """A read of dropped changes learns from which revision on there are any. A restored store answers alike."""
-    store = BuiltInState(limits)
+    store = new_store(limits)
     for _ in range(60):
         last = write(store, {"a": b"", "b": b"", "c": b""}).revision
     oldest = store.store.changes("", 0, is_prefix=True)
@@ -291,7 +298,7 @@ def test_the_history_drops_whole_transactions(limits: StoreLimits) -> None:
 
 def test_revisions_jump_in_a_new_cluster_and_only_there() -> None:
     """A restart and a snapshot continue; a restored cluster never repeats a number, even with a wrong clock."""
-    store = BuiltInState()
+    store = new_store()
     ClockDriver(store, cluster_id=b"first").enter_entry(2, 1, NOW)
     first = write(store, {"a": b"1"}).revision
     assert first == ((int(NOW) - EPOCH_SECONDS) << 22) + 1 < 2**53
@@ -309,7 +316,7 @@ def test_revisions_jump_in_a_new_cluster_and_only_there() -> None:
 
 def test_a_watch_of_a_restored_cluster_survives_its_first_change() -> None:
     """It has begun at the revision of the backup, and misses nothing unless the history drops something."""
-    store = BuiltInState(StoreLimits(history_changes=1))
+    store = new_store(StoreLimits(history_changes=1))
     backup = write(store, {"a": b"1"}).revision
     ClockDriver(store, cluster_id=b"second").enter_entry(4, 1, NOW)
     revision = write(store, {"a": b"2"}).revision
@@ -321,7 +328,7 @@ def test_a_watch_of_a_restored_cluster_survives_its_first_change() -> None:
 
 def test_leases_survive_a_restore() -> None:
     """Nobody can renew them in the new cluster, whose leader ends them."""
-    store = BuiltInState()
+    store = new_store()
     store.apply(encode(Write([KeyChange("k", b"", LEASE)], leases=[NewLease(LEASE, 15.0)])))
     other = restored(store)
     ClockDriver(other, cluster_id=b"second").enter_entry(4, 1, NOW)
@@ -350,7 +357,7 @@ def test_it_is_deterministic() -> None:
 
 def test_a_corrupt_snapshot_is_refused_and_changes_nothing() -> None:
     """An empty one is that of a program without the store."""
-    store = BuiltInState()
+    store = new_store()
     write(store, {"a": b"1"})
     data = b"".join(SnapshotChunks(store.snapshot()))
     for broken in (data[:-1], data[: len(data) // 2], b"x" + data):
@@ -365,7 +372,7 @@ def test_a_corrupt_snapshot_is_refused_and_changes_nothing() -> None:
 
 def test_results_are_plain_messagepack() -> None:
     """A program in another language can read them."""
-    store = BuiltInState()
+    store = new_store()
     write(store, {"a": b"1"})
     assert msgspec.msgpack.decode(store.query(encode(GetKey("a")))) == [b"1", 1, 1, 0]
 
@@ -385,23 +392,22 @@ def turn(store: BuiltInState, key: str, limit: int = 1) -> Turn:
     return decode_turn(store.query(encode(GetTurn(key, limit))))
 
 
-@pytest.mark.parametrize("version", [1, QUICK_GRANT_VERSION])
+@pytest.mark.parametrize("version", [1, QUICK_GRANT_VERSION, CLUSTER_VERSION])
 def test_the_result_of_an_attempt_says_that_the_lock_was_free(version: int) -> None:
-    """Not with another limit than the holders', and not while members of 1.0 compare their results with these."""
-    store, results = BuiltInState(), []
-    store.version = version
+    """Not with another limit than the holders', and not in the replay of an entry of 1.0."""
+    store, results = new_store(version=version), []
     for number, limit in enumerate([3, 3, 2, 3]):
         change = KeyChange(attempt_key(queue_name("lock", "a"), number), encode(Attempt(limit, "")), LEASE + number)
         results.append(store.apply(encode(Write([change], leases=[NewLease(LEASE + number, 9.0)]))))
     lengths = [len(msgspec.msgpack.decode(result)) for result in results]
     assert lengths == ([2, 2, 2, 2] if version == 1 else [3, 3, 2, 2])
     assert [decode_entered(result).is_granted for result in results] == [length == 3 for length in lengths]
-    assert decode_written(results[0]) == Written(store.store.revision - 3, 1)  # as a client of 1.0 reads it
+    assert decode_written(results[0]) == Written(store.store.revision - 3, 1)
 
 
 def test_the_first_of_a_queue_hold_the_lock() -> None:
     """The others follow in the order of their tokens, also after a restore and after a place in between is given up."""
-    store = BuiltInState()
+    store = new_store()
     attempts = [enter(store, number, 2) for number in (5, 3, 9, 1)]
     for each in (store, restored(store)):
         assert [turn(each, key, 2) for key, _ in attempts] == [
@@ -420,7 +426,7 @@ def test_the_first_of_a_queue_hold_the_lock() -> None:
 
 def test_the_store_reports_each_query_about_a_lock_that_has_another_result() -> None:
     """Attempts come, go and are replaced, some with another limit. The first ones hold the lock, as in a list."""
-    rng, store, limits, name = random.Random(5), BuiltInState(), dict[str, int](), queue_name("semaphore", "api")
+    rng, store, limits, name = random.Random(5), new_store(), dict[str, int](), queue_name("semaphore", "api")
     keys = [attempt_key(name, number) for number in range(8)]
     queries = [encode(GetHolders(name, 2)), *(encode(GetTurn(key, limit)) for key in keys for limit in (2, 3))]
 
@@ -446,7 +452,7 @@ def test_the_store_reports_each_query_about_a_lock_that_has_another_result() -> 
 
 def test_a_release_concerns_only_the_next_attempt() -> None:
     """The other holders and waiters are not reported, and a change of a user's key reports nothing."""
-    store = BuiltInState()
+    store = new_store()
     keys = [enter(store, number, 3)[0] for number in range(20)]
     store.take_changed_subjects()
     write(store, {"a": b"1"})
@@ -458,7 +464,7 @@ def test_a_release_concerns_only_the_next_attempt() -> None:
 
 def test_locks_come_in_pages_with_their_first_holders_and_waiters() -> None:
     """Clients are in the order of their arrival, and long names are cut. Keys of users and free locks do not appear."""
-    store = BuiltInState()
+    store = new_store()
     numbers = range(MAX_LISTED_PER_LOCK + 3, 0, -1)
     tokens = [enter(store, number, 2)[1] for number in numbers]
     names = [f"report{at:02}" for at in range(MAX_LISTED_LOCKS + 1)]
@@ -477,7 +483,7 @@ def test_locks_come_in_pages_with_their_first_holders_and_waiters() -> None:
 
 def test_a_lock_knows_when_its_holder_got_it() -> None:
     """Waiting does not count. Neither that date nor the holder's process changes what members of 1.2 have to match."""
-    store, clock = BuiltInState(), ManualClock()
+    store, clock = new_store(), ManualClock()
     store.use_clock(clock)
 
     def found(store: BuiltInState) -> tuple[str, float | None]:
@@ -498,7 +504,7 @@ def test_a_lock_knows_when_its_holder_got_it() -> None:
 
 def test_an_attempt_with_any_value_is_applied() -> None:
     """A log of 1.0 may have one. The next attempt gets the lock when it is gone."""
-    store, odd = BuiltInState(), attempt_key(queue_name("lock", "report"), 1)
+    store, odd = new_store(), attempt_key(queue_name("lock", "report"), 1)
     assert write(store, {odd: b"\xc1"}) == Written(1, 1)
     key, token = enter(store, 1)
     write(store, {odd: None})
@@ -508,7 +514,7 @@ def test_an_attempt_with_any_value_is_applied() -> None:
 @pytest.mark.parametrize("full", [{"keys": 1}, {"size_bytes": 210}, {"leases": 1}])
 def test_locks_have_room_of_their_own_in_a_full_store(full: dict[str, int]) -> None:
     """Nothing else may use it, and it has a limit. Under cluster version 1, the store refuses what 1.0 refused."""
-    store = BuiltInState(StoreLimits(lock_attempts=2, lock_bytes=600, **full))
+    store = new_store(StoreLimits(lock_attempts=2, lock_bytes=600, **full), version=1)
     store.apply(encode(Write([KeyChange("a", b"", ttl=15.0)])))
     with pytest.raises(StoreFull):
         enter(store, 0)
@@ -525,7 +531,7 @@ def test_locks_have_room_of_their_own_in_a_full_store(full: dict[str, int]) -> N
 
 def test_a_full_store_lets_a_key_with_a_ttl_be_put_again() -> None:
     """Its new lease replaces the old one. A lease without an attempt gets no room."""
-    store, put = BuiltInState(StoreLimits(leases=1)), encode(Write([KeyChange("a", b"", ttl=15.0)]))
+    store, put = new_store(StoreLimits(leases=1), version=1), encode(Write([KeyChange("a", b"", ttl=15.0)]))
     store.apply(put)
     with pytest.raises(StoreFull):
         store.apply(put)

@@ -38,7 +38,7 @@ def test_blocks_of_records_are_small(archive):
 
 
 def test_blocks_stay_large_in_an_earlier_cluster_version(archive):
-    """A digest of the snapshot's bytes has to be equal on members with release 1.4."""
+    """A digest of the snapshot's bytes has to replay as release 1.4 has computed it."""
     assert largest_block(in_large_blocks(archive)) > 2 * RECORD_BLOCK_BYTES
 
 

@@ -13,6 +13,7 @@ from pydantic import BaseModel, PositiveInt
 from octopii import CommandError, TypedStateMachine, command
 from octopii.state_machine import ClockDriver
 from octopii.typed.calls.arguments import ErrorCodec
+from octopii.version import CLUSTER_VERSION
 
 
 class Color(enum.Enum):
@@ -29,15 +30,15 @@ class Report:
     totals: dict[str, int]
 
 
-def machine(takes, gives, function=lambda value: value, *, transactional=False, version=2):
+def machine(takes, gives, function=lambda value: value, *, transactional=False, version=CLUSTER_VERSION):
     class Machine(TypedStateMachine, transactional=transactional):
         @command
         def run(self, value: takes) -> gives:
             return function(value)
 
     made = Machine()
-    if version == 1:
-        ClockDriver(made).set_cluster_version(1, None)
+    if version < CLUSTER_VERSION:
+        ClockDriver(made).set_cluster_version(version, None)
     return made
 
 
@@ -110,7 +111,7 @@ def test_a_set_of_frozensets_is_returned_in_one_order():
     assert call(made) == [{one} for one in range(20)]
 
 
-@pytest.mark.parametrize(("version", "order"), [(1, [8, 1]), (2, [1, 8])])
+@pytest.mark.parametrize(("version", "order"), [(1, [8, 1]), (2, [1, 8]), (CLUSTER_VERSION, [1, 8])])
 def test_set_arguments_are_sorted_from_version_2(version, order):
     """Earlier entries replay as they ran."""
     assert call(machine(set[int], list[int], list, version=version), {1, 8}) == order

@@ -21,6 +21,7 @@ from octopii import ApplyFailed, CommandError, TypedStateMachine, command, query
 from octopii.machines.composite import CompositeStateMachine
 from octopii.state_machine import ClockDriver, SnapshotChunks
 from octopii.testing.scratch import TemporaryDirectories
+from octopii.version import CLUSTER_VERSION
 from tests.support.tracing import calls_of
 from tests.typed.record_classes import Colour, Part, Size
 
@@ -114,7 +115,7 @@ def changed(record, **fields):
     return record
 
 
-def machine(hint, action=None, *, transactional=True, version=3):
+def machine(hint, action=None, *, transactional=True, version=CLUSTER_VERSION):
     """Return a state machine that follows a log, and its warnings."""
 
     class Refused(CommandError):
@@ -170,7 +171,7 @@ CHANGED = [
 @pytest.mark.parametrize(("hint", "value", "text"), CHANGED)
 def test_a_transactional_class_refuses_a_value_that_would_change(hint, value, text):
     """The error names the parameter and the field, and the call has no effect: on a node and in a unit test."""
-    for version, send in (3, run), (None, lambda made, name, *args: getattr(made, name)(*args)):
+    for version, send in (CLUSTER_VERSION, run), (None, lambda made, name, *args: getattr(made, name)(*args)):
         made, _ = machine(hint, lambda _: value, version=version)
         with pytest.raises(TypeError, match=rf"Box\.take\(\): value: .*{text}"):
             send(made, "take", value)
@@ -214,9 +215,9 @@ def test_other_classes_send_such_an_argument_and_warn_once(caplog):
     assert caplog.text.count("Box.take(): value: a member of Size would become one of Colour") == 1
 
 
-@pytest.mark.parametrize(("transactional", "version"), [(False, 3), (True, 2)])
+@pytest.mark.parametrize(("transactional", "version"), [(False, CLUSTER_VERSION), (True, 2)])
 def test_other_classes_and_earlier_entries_keep_their_results_and_warn(transactional, version):
-    """A member of release 1.1 returns the same."""
+    """Release 1.1 has returned the same."""
     made, warnings = machine(Colour, lambda _: Size.LARGE, transactional=transactional, version=version)
     assert run(made, "give") is run(made, "show") is Colour.GREEN
     assert ["a member of Size" in text for text in warnings] == [True, True]
@@ -224,7 +225,13 @@ def test_other_classes_and_earlier_entries_keep_their_results_and_warn(transacti
 
 @pytest.mark.parametrize(
     ("version", "arguments", "is_refused"),
-    [(3, [Size.LARGE], True), (None, [Size.LARGE], True), (2, [Size.LARGE], False), (3, [1, Decimal(1)], False)],
+    [
+        (CLUSTER_VERSION, [Size.LARGE], True),
+        (3, [Size.LARGE], True),
+        (None, [Size.LARGE], True),
+        (2, [Size.LARGE], False),
+        (CLUSTER_VERSION, [1, Decimal(1)], False),
+    ],
 )
 def test_a_declared_error_is_checked_like_a_result(version, arguments, is_refused):
     """A parameter without an annotation only causes a warning, because many callers just catch the class."""
@@ -327,7 +334,7 @@ def test_a_node_refuses_such_a_write_and_such_a_job(octopii_cluster):
             client.call(Depot.run, code)
 
 
-@pytest.mark.parametrize(("version", "amount"), [(2, "1.5"), (3, "1.50")])
+@pytest.mark.parametrize(("version", "amount"), [(2, "1.5"), (3, "1.50"), (CLUSTER_VERSION, "1.50")])
 def test_an_equal_value_from_post_init_is_stored_as_a_restore_would(version, amount):
     """Otherwise a restored replica has other digits than a live one."""
     made, _ = depot(version)
@@ -386,7 +393,7 @@ def test_other_calls_get_their_arguments_as_they_are():
 FAILS = "self.book(EAST); self.day_count; "
 
 
-@pytest.mark.parametrize(("version", "count"), [(2, 1), (3, 0)])
+@pytest.mark.parametrize(("version", "count"), [(2, 1), (3, 0), (CLUSTER_VERSION, 0)])
 @pytest.mark.parametrize(
     "code",
     [FAILS + "{}[0]", FAILS + "self.ticket.number = ''", f"with suppress(KeyError): self.run({FAILS + '{}[0]'!r})"],
@@ -460,7 +467,7 @@ class Club(Depot):
 )
 def test_a_derived_field_follows_its_source(code, check):
     """No command has written it, so nothing is lost."""
-    made, warnings = depot(3, Club)
+    made, warnings = depot(CLUSTER_VERSION, Club)
     run(made, "run", code)
     run(made, "run", f"assert {check}")
     assert not warnings
@@ -478,7 +485,7 @@ def test_a_derived_field_follows_its_source(code, check):
 )
 def test_post_init_replaces_no_value_that_a_command_wrote(code):
     """That may be this command, or an earlier one."""
-    made, _ = depot(3, Club)
+    made, _ = depot(CLUSTER_VERSION, Club)
     run(made, "run", "self.user.credit = 40")
     before = saved(made)
     with pytest.raises(TypeError, match=r"would be changed by User\.__post_init__"):
@@ -575,7 +582,7 @@ def test_a_replica_warns_of_an_instance_that_got_converted_arguments(at, count):
     """Under release 1.1, the same calls gave another initial state."""
     made = Depot()
     made.book(at, seats={1}, fee=0.0)
-    warnings = depot(3, lambda: made)[1]
+    warnings = depot(CLUSTER_VERSION, lambda: made)[1]
     assert ["Depot.book() got a converted value for at" in text for text in warnings] == [True] * count
 
 

@@ -16,7 +16,7 @@ from octopii.machine_api.outbox import ACTIVE
 from octopii.replica.apply.results import command_error_result
 from octopii.state_machine import ClockDriver
 from octopii.typed.method import for_json
-from octopii.version import DIRECT_CALLS_VERSION
+from octopii.version import CLUSTER_VERSION, DIRECT_CALLS_VERSION
 from tests.typed.kiosk import ONCE_REJECTED, Kiosk, Order, Page, ShopError, SoldOut, Status
 
 both_kinds = pytest.mark.parametrize("transactional", [True, False])
@@ -42,7 +42,7 @@ def raising(kind, *arguments, listed=(ShopError,), transactional=True):
     return Shop
 
 
-def replicated(method, version=DIRECT_CALLS_VERSION, caller=None):
+def replicated(method, version=CLUSTER_VERSION, caller=None):
     """Return or raise what a caller gets from a replica."""
     shop = method.owner()
     ClockDriver(shop).set_cluster_version(version, None)
@@ -143,8 +143,8 @@ def test_a_generic_model_needs_no_type_arguments(hint):
 
 @pytest.mark.parametrize("method", ONCE_REJECTED, ids=lambda method: method.__name__)
 def test_a_rejection_becomes_a_success_only_with_the_cluster_version(method):
-    """Members of release 1.4 reject these commands."""
-    assert getattr(Kiosk(), method.name)() == replicated(method)
+    """Release 1.4 has rejected these commands, so a replay does too."""
+    assert getattr(Kiosk(), method.name)() == replicated(method) == replicated(method, DIRECT_CALLS_VERSION)
     with pytest.raises(TypeError):
         replicated(method, DIRECT_CALLS_VERSION - 1)
 

@@ -7,10 +7,10 @@ import msgspec
 import pytest
 
 from octopii.errors import CommandError
+from octopii.state_machine import ClockDriver
 from octopii.typed import Method, TypedStateMachine, command, query
 from octopii.typed.calls.arguments import MAX_ARGUMENTS_BYTES
 from octopii.version import DATE_RANGE_VERSION
-from tests.replica.deploys import result, running
 
 
 class Part(msgspec.Struct):
@@ -384,7 +384,7 @@ def test_the_error_for_such_a_date_changes_in_a_command_only_with_the_cluster_ve
     version: int, ending: str
 ) -> None:
     """A command may return or store the text, so all members and each replay need the same one."""
-    cluster = running(Calendar, cluster_version=version)
-    assert Calendar.explain.decode(result(cluster, Calendar.explain.encode("0001-01-01T00:00:00+02:00"))).endswith(
-        ending
-    )
+    calendar = Calendar()
+    ClockDriver(calendar).set_cluster_version(version, None)
+    text = Calendar.explain.decode(calendar.apply(Calendar.explain.encode("0001-01-01T00:00:00+02:00")))
+    assert text.endswith(ending)

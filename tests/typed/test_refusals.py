@@ -5,6 +5,7 @@ import pytest
 
 from octopii import CommandError
 from octopii.state_machine import ClockDriver
+from octopii.version import CLUSTER_VERSION
 from tests.typed.edits import load
 
 SOURCE = """
@@ -52,7 +53,10 @@ def test_a_caller_learns_which_argument_does_not_fit(arguments, text):
         App.pack.encode(*arguments)
 
 
-@pytest.mark.parametrize(("cluster_version", "end"), [(1, ""), (2, ""), (3, ": counts has another type")])
+@pytest.mark.parametrize(
+    ("cluster_version", "end"),
+    [(1, ""), (2, ""), (3, ": counts has another type"), (CLUSTER_VERSION, ": counts has another type")],
+)
 def test_a_node_names_the_argument_from_cluster_version_3_on(cluster_version, end):
     """The text is a replicated result, so that of earlier entries stays."""
     app = load(SOURCE.replace(", size: Size | None = None", ""))()

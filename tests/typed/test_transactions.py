@@ -24,6 +24,7 @@ from octopii.typed.tracking import pending
 from octopii.typed.tracking.conversion import MAX_DEPTH
 from octopii.typed.tracking.nodes import RECORDS, StateIsReadOnly
 from octopii.typed.tracking.pending import MAX_SAVED_OBJECTS
+from octopii.version import CLUSTER_VERSION
 
 T = TypeVar("T")
 _FOR_COMMANDS = (contextlib, uuid, heappop)
@@ -103,7 +104,7 @@ def saved(state_machine):
     return b"".join(SnapshotChunks(state_machine.snapshot()))
 
 
-def on_node(cls, cluster_version=2):
+def on_node(cls, cluster_version=CLUSTER_VERSION):
     """Return a state machine that follows a log, a function that runs a command on it, and its warnings."""
     state_machine, warnings = cls(), []
     driver = ClockDriver(state_machine, on_warning=warnings.append)
@@ -277,7 +278,7 @@ def test_entries_of_cluster_version_1_replay_as_they_ran():
     assert (plain.groups, plain.basket) == ({"a": [1]}, Basket([1, 2]))
 
 
-@pytest.mark.parametrize("cluster_version", [1, 2])
+@pytest.mark.parametrize("cluster_version", [1, CLUSTER_VERSION])
 def test_heapq_does_not_reach_into_a_snapshot(cluster_version):
     """An item that it pops is changed after the snapshot was taken."""
     cls = type(Plain)("Book", (Plain,), {"__annotations__": {"asks": list[Account]}, "asks": [Account(5)]})

@@ -25,7 +25,7 @@ from octopii.wire.frames import (
 from octopii.wire.handshake import MAX_REFUSAL_CHARACTERS, RefusalKind
 from octopii.wire.peer_messages import PeerMessage
 from octopii.wire.peers import MAX_MESSAGES_PER_FRAME
-from octopii.wire.requests import Consistency, FailureKind, ForceSnapshot, Reply, Request, decode_request
+from octopii.wire.requests import FailureKind, Reply, Request
 from tests.wire.samples import DECODERS
 
 HERE = Path(__file__).parent
@@ -123,15 +123,3 @@ def test_the_page_states_the_limits() -> None:
         MAX_REFUSAL_CHARACTERS,
     ):
         assert f"{number:,} " in limits
-
-
-def test_a_client_of_1_0_asks_for_a_complete_snapshot() -> None:
-    """Its request ends before the consistency."""
-    assert decode_request(bytes.fromhex("930a0a00")) == ForceSnapshot(10, 0, Consistency.LINEARIZABLE)
-
-
-def test_a_node_of_1_0_has_no_transactions_and_no_digests_of_writes() -> None:
-    """Its status ends before these fields."""
-    status = "dc00140acf17979cfe362a0000c3c410" + "63" * 16 + "0403cd03e803cd03e90100c40000920000000000018000"
-    _, decode, samples = DECODERS["peer"]
-    assert decode(bytes.fromhex(status)) in samples

@@ -3,6 +3,7 @@
 import msgspec
 
 from octopii.jobs.messages import Claimed, GetWork, Work
+from octopii.version import CLUSTER_VERSION
 from octopii.worker.claims import Claims
 from tests.jobs.tables import Table
 
@@ -10,7 +11,7 @@ from tests.jobs.tables import Table
 class Pair:
     """A table, and the claims of one worker that has found no job."""
 
-    def __init__(self, version: int = 3) -> None:
+    def __init__(self, version: int = CLUSTER_VERSION) -> None:
         self.table, self.claims = Table(version=version), Claims()
         self.lease = self.table.join()
         self.claims.on_lease(self.lease, ["task"])

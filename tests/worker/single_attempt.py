@@ -8,7 +8,7 @@ from octopii.worker.pools import ThreadPool
 
 
 def claimed(**fields):
-    """Return job 7 in its first attempt, from a cluster of version 3."""
+    """Return job 7 in its first attempt."""
     usual = {"arguments": NO_ARGUMENTS, "attempt": 1, "failures": 0, "has_controls": True}
     return ClaimedJob(7, "work", enqueued_at=0.0, scheduled_at=0.0, **usual | fields)
 

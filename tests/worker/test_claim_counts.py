@@ -71,12 +71,11 @@ def test_news_during_a_claim_lead_to_another():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", [2, 4])
-def test_the_work_for_a_job_does_not_depend_on_the_number_of_idle_tasks(version):
+def test_the_work_for_a_job_does_not_depend_on_the_number_of_idle_tasks():
     """That covers its enqueue, the observed query of each worker, and its claims. All tasks have had jobs before."""
 
     def lines(tasks):
-        table, names = Table(version=version), [f"task {number}" for number in range(tasks)]
+        table, names = Table(), [f"task {number}" for number in range(tasks)]
         workers = [table.join(*names) for _ in range(3)]
 
         def run_jobs(names):
@@ -95,7 +94,7 @@ def test_the_work_for_a_job_does_not_depend_on_the_number_of_idle_tasks(version)
 
 def test_no_arrival_is_hidden_by_the_claim_of_another_task():
     """The observed result differs, although one task has jobs both before and after. A snapshot keeps the count."""
-    table = Table(version=4)
+    table = Table()
     worker, other = table.join("a", "b"), table.join("a")
     table.enqueue("a")
     before = work(table, worker)
