@@ -54,7 +54,7 @@ def test_an_empty_variable_is_the_default_node_with_a_warning(cluster, monkeypat
         (("kv", "put", "a", "1", "--ttl", "0"), bytes, EXIT_USAGE, "from 0.001 on"),
         (("kv", "put", "a", "-"), lambda: bytes(MAX_VALUE_BYTES + 1), EXIT_NOT_APPLIED, "input has more than"),
         (("propose", "-"), lambda: bytes(common.MAX_INPUT_BYTES + 1), EXIT_NOT_APPLIED, "input has more than"),
-        (("kv", "import"), lambda: b"\n" + bytes(kv.MAX_LINE_CHARACTERS + 1), EXIT_USAGE, "line 2 has more than"),
+        (("kv", "import"), lambda: b"\n" + b"x" * (kv.MAX_LINE_CHARACTERS + 1), EXIT_USAGE, "line 2 has more than"),
         (("kv", "import"), lambda: b"[" * 100_000, EXIT_USAGE, "nested too deeply"),
     ],
 )

@@ -131,6 +131,18 @@ def test_cascade_without_the_flag_keeps_the_limit_of_sqlite():
     assert member.read("SELECT * FROM t").rows == []
 
 
+def test_migration_stops_before_its_drop_until_the_cluster_is_upgraded(cluster, monkeypatch):
+    """The error names the remedy, after which the same connection succeeds."""
+    with closing(sql.connect(cluster.client, transactions="sqlite3")) as db:
+        db.executescript(SCHEMA)
+        with monkeypatch.context() as patch:
+            patch.setattr("octopii.sql.state_machine.cluster_version_of", lambda _: 5)
+            with pytest.raises(sql.NotSupportedError, match="before cluster version 6: upgrade all members"):
+                db.executescript(";".join(REBUILD))
+        db.executescript(";".join(REBUILD))
+        assert db.execute("SELECT * FROM pets").fetchall() == [(1,)]
+
+
 def test_statement_that_compiles_only_without_the_flag_fails_alike_on_all_members():
     """Only one of them has it in its cache."""
     schema = TABLE, "CREATE TRIGGER invalid AFTER DELETE ON pet BEGIN DELETE FROM absent; END"

@@ -7,7 +7,7 @@ from octopii.walrus.topic import BlockHandle, Segment, Topic
 class SyncTicket:
     """A sync in progress. Get it from `begin_sync`, call `run`, and pass it to `finish_sync`."""
 
-    __slots__ = ("_files", "_was_interrupted", "dropped", "error", "is_done", "segments", "topics")
+    __slots__ = ("_files", "dropped", "error", "is_done", "segments", "topics")
 
     def __init__(
         self,
@@ -22,7 +22,6 @@ class SyncTicket:
         self.error: OSError | None = None
         self.is_done: bool = False
         self._files = files
-        self._was_interrupted = False
 
     @property
     def descriptor(self) -> int | None:
@@ -45,10 +44,6 @@ class SyncTicket:
                 file.datasync()
         except OSError as error:
             if error.errno is None:  # from a signal handler, for example a `TimeoutError`
-                self._was_interrupted = True
                 raise
             self.error = error
-        except BaseException:
-            self._was_interrupted = True
-            raise
         self.is_done = True
