@@ -307,9 +307,14 @@ class RetryPolicy:
         if is_unsent and self._holds_back_commands():
             return OverloadTimeout("the cluster is overloaded: this call has timed out behind earlier ones, unsent")
 
+        endpoints = self._inflight.endpoints
         refusal = call.refusal or self.last_refusal
         if refusal is not None and refusal.kind in NOT_APPLIED_KINDS:
             error = error_from_failure(refusal)
+            if type(error) is NoLeader and endpoints.unreachable:
+                # The node that has answered may be cut off, for example by its release, from a cluster that works.
+                text = f"{error}; unreachable: {format_reasons(endpoints.unreachable)}"
+                return NoLeader(text, leader=error.leader, unreachable=endpoints.unreachable)
             if not isinstance(error, RefusedError):  # a `RefusedError` concerns one node, not the cluster
                 return error
 
@@ -317,7 +322,6 @@ class RetryPolicy:
         if is_unsent and session is not None and session.open_batches:
             return Overloaded("the session's window was full until the deadline", limit="session_window_calls")
 
-        endpoints = self._inflight.endpoints
         if endpoints.refusal is not None:  # every configured address has refused the connection
             return endpoints.refusal
         if refusal is not None:
