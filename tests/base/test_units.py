@@ -3,10 +3,9 @@
 import re
 from datetime import timedelta
 
-import msgspec
 import pytest
 
-from octopii import BlockingClient, TypedStateMachine, command, task
+from octopii import BlockingClient, task
 from octopii.base.network import split_addresses
 from octopii.base.units import parse_duration, parse_size
 from octopii.client.core.limits import ClientLimits, ConnectionSettings
@@ -14,7 +13,7 @@ from octopii.config import MAX_SETTINGS_BYTES, Config
 from octopii.errors import ConfigError
 from octopii.jobs.tasks import declaration_of
 from octopii.machines import KvStateMachine
-from tests.replica.deploys import deploy, result, running
+from tests.jobs.enqueuing import Raw, Replica
 
 WRONG_WORDS = ["1 month", "1 year", "minutes", "5 minutes ago", "1 min 1 minute", "5 minutess", "1 hours day"]
 
@@ -146,29 +145,30 @@ def remind() -> None:
     """Do nothing."""
 
 
-class Reminders(TypedStateMachine, transactional=True):
-    @command
-    def add(self, option: str, duration: str) -> str:
+class Reminders(Raw):
+    """Enqueues a job with the option in a command, such as "delay=5m", and keeps the outcome."""
+
+    def apply(self, command):
+        option, duration = command.decode().split("=")
         try:
             remind.options(**{option: duration}).enqueue()
+            self.outcome = "enqueued"
         except TypeError as error:
-            return str(error)
-        return "enqueued"
+            self.outcome = str(error)
+        return b""
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("option", ["delay", "expires"])
-def test_a_command_takes_words_only_from_cluster_version_4(option: str) -> None:
-    """Before that, it gets the very error of release 1.2, whose members and log entries have to agree with it."""
-
-    def add(duration: str) -> str:
-        return msgspec.msgpack.decode(result(cluster, Reminders.add.encode(option, duration)))
-
-    cluster = running(Reminders, Reminders, Reminders, cluster_version=3)
-    assert (
-        add("5 minutes") == f"""{option} has to be a number of seconds or a timedelta, or like "15s", not '5 minutes'"""
-    )
-    assert add("1h 5 min") == "enqueued"
-    for node_id in (1, 2, 3):
-        deploy(cluster, node_id, Reminders, cluster_version=4)
-    assert add("5 minutes") == "enqueued"
+@pytest.mark.parametrize(
+    ("version", "duration", "outcome"),
+    [
+        (3, "5 minutes", """{} has to be a number of seconds or a timedelta, or like "15s", not '5 minutes'"""),
+        (3, "1h 5 min", "enqueued"),
+        (4, "5 minutes", "enqueued"),
+    ],
+)
+def test_a_command_takes_words_only_from_cluster_version_4(option, version, duration, outcome):
+    """Before that, it gets the very error of release 1.2, whose entries have to replay as they ran."""
+    reminders = Reminders()
+    Replica(reminders, version).call(f"{option}={duration}".encode())
+    assert reminders.outcome == outcome.format(option)

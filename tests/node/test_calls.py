@@ -22,6 +22,7 @@ from octopii import (
     OctopiiNode,
     OctopiiRuntime,
     OutcomeUnknown,
+    ResultNotKept,
     ShuttingDown,
     StateMachine,
     TooLarge,
@@ -76,10 +77,10 @@ def test_many_long_results_at_once_all_arrive(tmp_path: Path) -> None:
 
     async def body() -> None:
         async with running(tmp_path, 1, state_machine=Wide) as cluster, Client([*cluster.addresses.values()]) as client:
-            for call, letter in ((client.propose, b"a"), (client.query, b"q")):
+            for call, letter, error in ((client.propose, b"a", ResultNotKept), (client.query, b"q", ApplyFailed)):
                 results = await asyncio.gather(*[call(b"%d" % (64 << 10), timeout=TIMEOUT) for _ in range(400)])
                 assert results == [letter * (64 << 10)] * 400
-                with pytest.raises(ApplyFailed, match="17825792 bytes"):
+                with pytest.raises(error, match="17825792 bytes"):
                     await call(b"%d" % (17 << 20), timeout=TIMEOUT)
 
     asyncio.run(body())
