@@ -64,6 +64,10 @@ LEFT_OUT = (
     # They expect one generation. Whether the name of the program begins a second one depends on the timing.
     "--deselect=tests/cli/test_archive.py::test_a_corrupt_snapshot_is_named",
     "--deselect=tests/cli/test_archive.py::test_a_directory_that_vanishes_is_noticed_at_the_next_write",
+    # Their plain functions need the event loop, which the changelog names as a break. They leave coroutines that were
+    # never awaited, and the warning about those fails whichever test comes next.
+    "--deselect=tests/client/api/test_elections.py::test_a_plain_function_may_need_the_loop",
+    "--deselect=tests/client/api/test_elections.py::test_a_plain_function_that_needs_the_loop_is_not_repeated_silently",
 )
 
 MOVED_IMPORTS = (
