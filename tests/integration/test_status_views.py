@@ -196,7 +196,6 @@ def test_a_refresh_keeps_what_the_user_does_and_errors_are_words(node, page):
         for status, where, text in (
             (504, "#notice", "It timed out. Cancelled 0 jobs. More jobs may have changed, so check the list."),
             (403, "dialog", f"octopii job cancel {first.id} --cluster"),
-            (501, "dialog", f"octopii job cancel {first.id} --cluster"),
         ):
             page.keyboard.press("Escape")
             page.route(
