@@ -28,7 +28,7 @@ GROUP = 256
 _FULL_COUNT = 200_000
 
 
-class TypedKv(TypedStateMachine):
+class TypedKv(TypedStateMachine, transactional=False):
     """The key-value store's SET, as a typed command."""
 
     values: dict[str, str]

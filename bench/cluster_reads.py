@@ -20,7 +20,7 @@ WARM_UP_READS = 200
 """A client opens its further connections only after some queries."""
 
 
-class Counter(TypedStateMachine):
+class Counter(TypedStateMachine, transactional=False):
     count: int = 0
 
     @query

@@ -20,7 +20,7 @@ COMMAND_SECONDS = 0.04
 TIMEOUT_SECONDS = 10.0
 
 
-class Costly(TypedStateMachine):
+class Costly(TypedStateMachine, transactional=False):
     """Its command sleeps, so that the capacity is the same on every host."""
 
     @command

@@ -18,7 +18,7 @@ class Order:
     price: int
 
 
-class Shop(TypedStateMachine):
+class Shop(TypedStateMachine, transactional=False):
     orders: dict[str, list[Order]]
 
     @command

@@ -109,7 +109,7 @@ def test_all_problems_are_reported_at_once(check):
     assert (code, last) == (1, f"checked_app:App: {len(PROBLEMS)} problems found")
     with pytest.raises(TypeError, match="needs a type annotation"):
 
-        class Other(TypedStateMachine):
+        class Other(TypedStateMachine, transactional=False):
             @command
             def add(self, name): ...
 
@@ -124,7 +124,7 @@ class R:
     q: complex
     r: Path
     s: Any
-class App(TypedStateMachine):
+class App(TypedStateMachine, transactional=False):
     rows: list[R]
     @command
     def echo(self, row: R) -> R: ...
@@ -135,7 +135,7 @@ class App(TypedStateMachine):
 
 def test_each_container_of_a_record_without_item_types_is_reported(check):
     """These are found earlier than unsupported classes."""
-    source = "@dataclass\nclass R:\n    p: Counter\n    q: Counter\nclass App(TypedStateMachine):\n    rows: list[R]"
+    source = "@dataclass\nclass R:\n    p: Counter\n    q: Counter\nclass App(TypedStateMachine, transactional=False):\n    rows: list[R]"
     _, lines = check(source)
     assert [sum(f"R.{name}: Counter needs" in line for line in lines) for name in "pq"] == [1, 1], lines
 
@@ -160,7 +160,9 @@ def test_a_class_that_is_not_transactional_gets_a_warning(check):
 
 def test_a_class_with_a_transactional_base_gets_no_warning(check):
     """`Replicated` is the remedy that the warning names."""
-    source = PLAIN.replace("class App(TypedStateMachine)", "from octopii import Replicated\nclass App(Replicated)")
+    source = PLAIN.replace(
+        "class App(TypedStateMachine, transactional=False)", "from octopii import Replicated\nclass App(Replicated)"
+    )
     assert check(source) == (0, ["checked_app:App: no problems found"])
 
 
@@ -194,7 +196,7 @@ OWN_SNAPSHOT = """
 )
 def test_what_prevents_transactions_is_named(check, body, obstacle, corrected):
     """A class that follows the whole advice passes."""
-    code, (warning, _) = check(f"class App(TypedStateMachine):\n    {body}")
+    code, (warning, _) = check(f"class App(TypedStateMachine, transactional=False):\n    {body}")
     assert (code, obstacle in warning) == (0, True)
     del sys.modules["checked_app"]
     source = f"class App(TypedStateMachine, transactional=True):\n    {corrected}"
@@ -241,7 +243,7 @@ class Account:
     left: int = field(init=False, compare=False)
     def __post_init__(self): self.left = 100
 
-class App(TypedStateMachine):
+class App(TypedStateMachine, transactional=False):
     account: Account
     def __init__(self):
         account = Account()
@@ -254,7 +256,9 @@ class App(TypedStateMachine):
 
 def test_text_of_the_class_cannot_control_the_terminal(check):
     """An exception of `__init__` is a problem, in one line."""
-    code, lines = check("class App(TypedStateMachine):\n    def __init__(self): raise ValueError('a\\x1b[2J\\nb')")
+    code, lines = check(
+        "class App(TypedStateMachine, transactional=False):\n    def __init__(self): raise ValueError('a\\x1b[2J\\nb')"
+    )
     assert (code, len(lines)) == (1, 2)
     assert lines[0].startswith("problem: App() raised ValueError: a")
     assert lines[0].isprintable()
@@ -304,7 +308,7 @@ def test_generated_calls_find_what_no_annotation_shows(check):
 )
 def test_a_trial_that_cannot_finish_names_the_cause(check, body, timeout, text):
     """The command itself survives an endless call, and one that ends its process."""
-    source = f"class App(TypedStateMachine):\n    @command\n    def go(self): {body}\n"
+    source = f"class App(TypedStateMachine, transactional=False):\n    @command\n    def go(self): {body}\n"
     source += "    @command\n    def other(self): pass\n"
     code, lines = check(source, "--run", "--timeout", timeout)
     assert (code, text in lines[0], len(lines)) == (1, True, 2), lines
@@ -316,7 +320,7 @@ def test_a_lost_error_class_and_a_wrong_clock_are_warnings(check):
     source = """
 from octopii import CommandError
 class Closed(CommandError): ...
-class App(TypedStateMachine):
+class App(TypedStateMachine, transactional=False):
     @command
     def buy(self) -> None: raise Closed
     def next_wakeup(self): return self.clock.now() + 60
@@ -390,7 +394,7 @@ class App(Table[int]): ...
 
 def test_an_attribute_that_is_no_state_gets_advice_that_works(check):
     """A logger cannot be declared as a field."""
-    _, lines = check("class App(TypedStateMachine):\n    def __init__(self): self.log = object()")
+    _, lines = check("class App(TypedStateMachine, transactional=False):\n    def __init__(self): self.log = object()")
     assert "a class attribute without an annotation, or functools.cached_property" in lines[0]
 
 
@@ -398,7 +402,7 @@ def test_an_attribute_that_is_no_state_gets_advice_that_works(check):
 @pytest.mark.parametrize("value", ["uuid.UUID(int=1)", "float('nan')"])
 def test_a_wakeup_that_is_no_number_is_blamed_on_its_method(check, value):
     """Neither `compact` nor the command is at fault."""
-    source = "class App(TypedStateMachine):\n    @command\n    def go(self): pass\n"
+    source = "class App(TypedStateMachine, transactional=False):\n    @command\n    def go(self): pass\n"
     code, lines = check(f"{source}    def next_wakeup(self): return {value}", "--run")
     assert (code, len(lines)) == (1, 2)
     assert lines[0].startswith("problem: next_wakeup() has to return seconds")

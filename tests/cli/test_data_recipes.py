@@ -269,7 +269,7 @@ def test_a_customer_is_erased_under_writes(deployment, client, shop, tmp_path):
     client.call(shop.correct, "c43", "bob@example.com", "robert@example.com")
 
 
-class Echo(TypedStateMachine):
+class Echo(TypedStateMachine, transactional=False):
     """Has results, but no state."""
 
     @command

@@ -26,7 +26,7 @@ class Till(TypedStateMachine, transactional=True):
 EDITED = SOURCE.replace("+= 1", "+= 1000")
 
 
-class Till(TypedStateMachine):
+class Till(TypedStateMachine, transactional=False):
     @command
     def sell(self) -> int: ...
 

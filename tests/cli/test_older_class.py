@@ -18,7 +18,7 @@ class NewCustomer(Customer):
     phone: str = "555"
 
 
-class Old(TypedStateMachine):
+class Old(TypedStateMachine, transactional=False):
     @query
     def find(self) -> Customer: ...
 

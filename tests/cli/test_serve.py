@@ -60,7 +60,7 @@ def test_a_module_that_sets_up_logging_does_not_silence_the_node(
     (tmp_path / "site_state.py").write_text(
         "import logging.config\nfrom octopii import TypedStateMachine, command\n"
         f"logging.config.dictConfig({{'version': 1, 'loggers': {loggers}}})\n"
-        "class State(TypedStateMachine):\n    @command\n    def ping(self) -> None: ...\n"
+        "class State(TypedStateMachine, transactional=False):\n    @command\n    def ping(self) -> None: ...\n"
     )
     arguments = ["--bind", address, "--data-dir", "node", "--initial-leader", "--state-machine", "site_state:State"]
     server = Server(arguments, tmp_path / "node.log", cwd=tmp_path)

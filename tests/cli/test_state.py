@@ -57,7 +57,7 @@ class Things(TypedStateMachine, transactional=True):
         pass
 
 
-class Counted(TypedStateMachine):
+class Counted(TypedStateMachine, transactional=False):
     count: int = 0
 
 

@@ -57,7 +57,7 @@ def test_the_advice_for_a_lost_disk_leaves_out_a_halted_voter() -> None:
     assert "If the disk of node 5 is lost, replace it" in text
 
 
-class Hungry(TypedStateMachine):
+class Hungry(TypedStateMachine, transactional=False):
     @command
     def eat(self) -> None:
         raise MemoryError("no room for dessert")

@@ -17,7 +17,7 @@ TEXT = "é\x1b[2J\x9b\x07\u202e\x7f"
 SHOWN = r"é\x1b[2J\x9b\x07\u202e\x7f"
 
 
-class Echo(TypedStateMachine):
+class Echo(TypedStateMachine, transactional=False):
     """Returns its argument in several forms."""
 
     @command

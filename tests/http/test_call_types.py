@@ -52,7 +52,7 @@ class Usage:
     recent: deque[int] = field(default_factory=lambda: deque(maxlen=1))
 
 
-class Site(TypedStateMachine):
+class Site(TypedStateMachine, transactional=False):
     @command
     def join(self, member: User | Robot, sponsor: User | None = None) -> list[User | Robot]:
         return [member, sponsor] if sponsor else [member]
@@ -94,7 +94,7 @@ class Payment:
     amount: Decimal = Decimal(0)
 
 
-class Till(TypedStateMachine):
+class Till(TypedStateMachine, transactional=False):
     @command
     def pay(self, payment: Payment) -> Decimal:
         return payment.amount
@@ -184,7 +184,7 @@ def test_a_model_that_rejects_random_values_needs_a_strategy():
     class Picky(BaseModel):
         flag: Annotated[bool, AfterValidator(lambda _: int("never"))]
 
-    class Machine(TypedStateMachine):
+    class Machine(TypedStateMachine, transactional=False):
         @command
         def take(self, value: Picky) -> None: ...
 

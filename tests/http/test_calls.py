@@ -28,7 +28,7 @@ class Order(msgspec.Struct, frozen=True):
     count: int = 1
 
 
-class Shop(TypedStateMachine):
+class Shop(TypedStateMachine, transactional=False):
     """A state machine with all kinds of arguments."""
 
     orders: list[Order]
@@ -155,7 +155,7 @@ class Place(msgspec.Struct):
         ZoneInfo(self.zone)
 
 
-class Atlas(TypedStateMachine):
+class Atlas(TypedStateMachine, transactional=False):
     @command
     def add(self, place: Place) -> None: ...
 

@@ -20,7 +20,7 @@ REFUSED_HEADERS = {
 }
 
 
-class Tally(TypedStateMachine):
+class Tally(TypedStateMachine, transactional=False):
     """Counts its calls."""
 
     count: int = 0

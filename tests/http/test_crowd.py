@@ -14,7 +14,7 @@ from octopii.http import HttpServer, server
 from octopii.testing.cluster import LocalCluster
 
 
-class Counter(TypedStateMachine):
+class Counter(TypedStateMachine, transactional=False):
     """A number."""
 
     total: int = 0

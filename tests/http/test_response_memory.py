@@ -31,7 +31,7 @@ SIZE = 400_000
 JSON = {"Content-Type": "application/json"}
 
 
-class Reports(TypedStateMachine):
+class Reports(TypedStateMachine, transactional=False):
     """Has large results."""
 
     printed: int = 0

@@ -56,7 +56,7 @@ class Note(msgspec.Struct, frozen=True):
     weight: float = 1.0
 
 
-class Notebook(TypedStateMachine):
+class Notebook(TypedStateMachine, transactional=False):
     """Notes by name."""
 
     notes: dict[str, Note]

@@ -20,7 +20,7 @@ def smallest(heap):
 if __name__ == "__main__":
     from octopii import TypedStateMachine
 
-    class Waiting(TypedStateMachine):
+    class Waiting(TypedStateMachine, transactional=False):
         numbers: list[int]
 
     Waiting()

@@ -9,7 +9,7 @@ def price() -> int:
     return int(os.environ["PRICE"])
 
 
-class Till(TypedStateMachine):
+class Till(TypedStateMachine, transactional=False):
     sales: list[int]
 
     @command

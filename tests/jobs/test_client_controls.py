@@ -103,7 +103,7 @@ def test_a_key_needs_no_limit():
 def test_a_test_without_a_cluster_keeps_unique_jobs_of_different_keys():
     """It merges the same requests as a cluster."""
 
-    class Shop(TypedStateMachine):
+    class Shop(TypedStateMachine, transactional=False):
         @command
         def measure(self, key: str) -> None:
             size.options(unique=True, key=key).enqueue(b"")

@@ -17,7 +17,7 @@ from octopii.state_machine import ClockDriver, StateMachine
 from octopii.typed import TypedStateMachine, command
 
 
-class Inner(TypedStateMachine):
+class Inner(TypedStateMachine, transactional=False):
     total: int = 0
 
     @command

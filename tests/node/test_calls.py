@@ -39,7 +39,7 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.integration
 
 
-class Typed(TypedStateMachine):
+class Typed(TypedStateMachine, transactional=False):
     """Has one command with an argument of any length."""
 
     def __init__(self) -> None:

@@ -33,7 +33,7 @@ def test_a_forgotten_state_machine_is_noticed(config):
 def test_a_typed_call_says_that_the_state_machine_is_missing(config):
     """The error names the cause, not the bytes of the call."""
 
-    class Bell(TypedStateMachine):
+    class Bell(TypedStateMachine, transactional=False):
         @command
         def ring(self) -> None: ...
 

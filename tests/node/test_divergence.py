@@ -12,7 +12,7 @@ from tests.node.cluster import TIMEOUT, running
 from tests.support.waiting import eventually, until
 
 
-class Dice(TypedStateMachine):
+class Dice(TypedStateMachine, transactional=False):
     """Draws replicated random numbers or, if it is loaded, its own."""
 
     rolls: list[int]

@@ -43,7 +43,7 @@ class Order(msgspec.Struct, frozen=True):
     id: uuid.UUID = msgspec.field(default_factory=uuid.uuid4)
 
 
-class Till(TypedStateMachine):
+class Till(TypedStateMachine, transactional=False):
     calls: int = 0
     errors = (TooMuch,)
 
@@ -237,7 +237,7 @@ def test_a_result_is_not_misread_after_a_deploy(tmp_path, names, is_kept):
     def bank(names):
         status = enum.Enum("Status", names)
 
-        class Bank(TypedStateMachine):
+        class Bank(TypedStateMachine, transactional=False):
             @command
             def freeze(self) -> status:
                 return status.FROZEN

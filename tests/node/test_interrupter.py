@@ -199,7 +199,7 @@ class Item:
         busy(0.02)
 
 
-class Items(TypedStateMachine):
+class Items(TypedStateMachine, transactional=False):
     """Calls `Item.__post_init__` when its state is converted."""
 
     items: list[Item]

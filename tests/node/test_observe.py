@@ -10,7 +10,7 @@ from octopii.machines import KvStateMachine
 from octopii.testing.cluster import LocalCluster
 
 
-class Settings(TypedStateMachine):
+class Settings(TypedStateMachine, transactional=False):
     """Named numbers."""
 
     values: dict[str, int]

@@ -167,7 +167,7 @@ def greet() -> None:
 PROGRAM = """
 from octopii import TypedStateMachine, command, task
 
-class Tickets(TypedStateMachine):
+class Tickets(TypedStateMachine, transactional=False):
     sold: int = 0
 
     @command

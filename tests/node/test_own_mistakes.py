@@ -22,7 +22,7 @@ from octopii.node.driver import NodeDriver
 from tests.node.cluster import TIMEOUT, running
 
 
-class Shop(TypedStateMachine):
+class Shop(TypedStateMachine, transactional=False):
     done: dict[str, int]
 
     @command
@@ -133,7 +133,7 @@ def test_a_node_that_is_no_initial_leader_and_knows_nobody_says_so_at_once(tmp_p
         assert "octopii member add 1" in node.status["warnings"]["waiting"]
 
 
-class Renamed(TypedStateMachine):
+class Renamed(TypedStateMachine, transactional=False):
     """A later version of `Shop` in which a method was renamed by mistake."""
 
     done: dict[str, int]

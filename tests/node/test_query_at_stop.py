@@ -16,7 +16,7 @@ def test_a_query_that_a_stop_interrupts_is_no_error(tmp_path, caplog):
     """Any rolling restart under load can hit a query, and the state machine has done nothing wrong."""
     began, ended = threading.Event(), threading.Event()
 
-    class Slow(TypedStateMachine):
+    class Slow(TypedStateMachine, transactional=False):
         @query
         def wait(self) -> None:
             began.set()

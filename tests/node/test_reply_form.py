@@ -15,7 +15,7 @@ class Price(msgspec.Struct, omit_defaults=True, frozen=True):
     currency: str = "EUR"
 
 
-class Shop(TypedStateMachine):
+class Shop(TypedStateMachine, transactional=False):
     """The canonical form of each result omits the currency, which is only a copy of the default."""
 
     @query

@@ -227,7 +227,7 @@ def test_a_rolling_restart_puts_a_class_into_a_composite(tmp_path):
         assert counts == list(range(1, 19))
 
 
-class Visits(TypedStateMachine):
+class Visits(TypedStateMachine, transactional=False):
     """Its command has the same name as that of `Stock`."""
 
     @command

@@ -26,7 +26,7 @@ class OutOfStock(CommandError):
         self.sku, self.left = sku, left
 
 
-class Inventory(TypedStateMachine):
+class Inventory(TypedStateMachine, transactional=False):
     errors = (OutOfStock,)
 
     stock: dict[str, int]
@@ -122,7 +122,7 @@ def test_wrong_arguments_fail_at_the_caller(tmp_path: Path) -> None:
     asyncio.run(play())
 
 
-class OtherInventory(TypedStateMachine):
+class OtherInventory(TypedStateMachine, transactional=False):
     """The types of the same commands in another version of the program."""
 
     @command

@@ -12,7 +12,7 @@ from tests.support.waiting import eventually
 pytestmark = pytest.mark.integration
 
 
-class Counter(TypedStateMachine):
+class Counter(TypedStateMachine, transactional=False):
     total: int = 0
 
     @command

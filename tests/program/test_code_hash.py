@@ -14,7 +14,7 @@ SHOP = """
 from octopii import TypedStateMachine, command
 from .limits import LIMIT
 
-class Shop(TypedStateMachine):
+class Shop(TypedStateMachine, transactional=False):
     total: int = 0
 
     @command

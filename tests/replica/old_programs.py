@@ -109,7 +109,7 @@ def deploy_the_mistake(directory):
 # --- a part without a call --------------------------------------------------------------------------------------------
 
 
-class Site(TypedStateMachine):
+class Site(TypedStateMachine, transactional=False):
     visits: int = 0
 
     @command

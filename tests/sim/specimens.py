@@ -92,7 +92,7 @@ class SoldOut(CommandError):
         self.left = left
 
 
-class Stock(TypedStateMachine):
+class Stock(TypedStateMachine, transactional=False):
     """A typed state machine: commands that call one another, a query, and an error that it declares."""
 
     errors = (SoldOut,)

@@ -85,7 +85,7 @@ def test_settings_and_size_can_be_chosen(octopii_cluster: StartCluster) -> None:
 def test_a_halt_advises_what_a_test_can_do(octopii_cluster):
     """The fixture has no way to skip an entry, and a test has no data to save."""
 
-    class Prices(TypedStateMachine):
+    class Prices(TypedStateMachine, transactional=False):
         @command
         def load(self) -> None:
             Path("/nonexistent").read_text()

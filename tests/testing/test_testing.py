@@ -158,7 +158,7 @@ class QueryThatApplies(KvStateMachine):
         return self.apply(command)
 
 
-class Shop(TypedStateMachine):
+class Shop(TypedStateMachine, transactional=False):
     """Counts in a query how often each article was viewed."""
 
     stock: dict[str, int]
@@ -301,7 +301,7 @@ class Size(msgspec.Struct):
     unit: Literal["cm", "m"] = "cm"
 
 
-class Warehouse(TypedStateMachine):
+class Warehouse(TypedStateMachine, transactional=False):
     """Has parameters of many types, and stores their values."""
 
     seen: dict[str, int]
@@ -365,7 +365,7 @@ def test_random_records_leave_out_the_fields_that_they_derive() -> None:
         def __post_init__(self) -> None:
             self.size = len(self.title)
 
-    class Desk(TypedStateMachine):
+    class Desk(TypedStateMachine, transactional=False):
         @command
         def open(self, ticket: Ticket) -> int:
             return ticket.size
@@ -390,10 +390,10 @@ def _uses_a_key_twice(commands: list[bytes]) -> bool:
 def test_what_has_no_values_is_named() -> None:
     """Unknown names, a state machine without commands, and unsupported types raise errors that name them."""
 
-    class Mute(TypedStateMachine):
+    class Mute(TypedStateMachine, transactional=False):
         """No commands."""
 
-    class Vague(TypedStateMachine):
+    class Vague(TypedStateMachine, transactional=False):
         """One parameter may be anything."""
 
         @command

@@ -82,7 +82,7 @@ def test_the_error_shows_a_typed_call_and_no_bytes_of_the_state():
     assert caught.value.expected != caught.value.found
 
 
-class Dice(TypedStateMachine):
+class Dice(TypedStateMachine, transactional=False):
     @command
     def throw(self) -> list[float]:
         return [random.random()]

@@ -4,7 +4,7 @@ from tests.typed.edits import edited
 
 
 def app(types, field):
-    return f"{types}\nclass App(TypedStateMachine):\n    x: {field}"
+    return f"{types}\nclass App(TypedStateMachine, transactional=False):\n    x: {field}"
 
 
 def record(head, value="Rec(1, 2)"):

@@ -8,7 +8,7 @@ class SoldOut(CommandError):
     """A declared error."""
 
 
-class Users(TypedStateMachine):
+class Users(TypedStateMachine, transactional=False):
     """Names of people."""
 
     users: list[str]
@@ -25,7 +25,7 @@ class Users(TypedStateMachine):
         return list(self.users)
 
 
-class Items(TypedStateMachine):
+class Items(TypedStateMachine, transactional=False):
     """Names of things."""
 
     errors = (SoldOut,)

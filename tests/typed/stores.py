@@ -278,7 +278,7 @@ class Steps:
             at.append(value())
 
 
-class Base(TypedStateMachine):
+class Base(TypedStateMachine, transactional=False):
     @command
     def run(self, seed: int, depth: int) -> None:
         steps = Steps(seed, self, self.held())

@@ -15,7 +15,7 @@ import msgspec
 from octopii.typed import TypedStateMachine, command
 
 
-class Base(TypedStateMachine):
+class Base(TypedStateMachine, transactional=False):
     limit: ClassVar[int] = 3
     stock: dict[str, int]
 

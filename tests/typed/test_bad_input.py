@@ -201,7 +201,7 @@ CALLS = (
 )
 
 
-class Plain(TypedStateMachine):
+class Plain(TypedStateMachine, transactional=False):
     tries: list[str]
 
     @command
@@ -375,7 +375,7 @@ def test_incremental_snapshot_replays_bad_input(name):
 def test_constraint_keeps_a_huge_count_from_running():
     """That also holds for a caller whose class lacks the constraint."""
 
-    class Unbounded(TypedStateMachine):
+    class Unbounded(TypedStateMachine, transactional=False):
         @command
         def issue(self, count: int) -> None: ...
 

@@ -600,7 +600,7 @@ def test_a_reset_of_the_initial_state_is_logged_once(caplog):
 def test_a_direct_call_refuses_what_a_node_does():
     """A large integer does not fit, and a result needs an annotation in any class."""
 
-    class Loose(TypedStateMachine):
+    class Loose(TypedStateMachine, transactional=False):
         @command
         def give(self):
             return 1

@@ -13,7 +13,7 @@ from octopii.version import CLUSTER_VERSION
 
 @pytest.fixture
 def counter():
-    class Counter(TypedStateMachine):
+    class Counter(TypedStateMachine, transactional=False):
         total: int = 0
 
         @command

@@ -61,7 +61,7 @@ def test_the_method_of_another_class_is_refused(part, create):
 def test_related_classes_call_each_other_without_a_warning(caplog):
     """These are subclasses, bases, cooperating bases, and classes whose new name the node was told."""
 
-    class Audited(TypedStateMachine):
+    class Audited(TypedStateMachine, transactional=False):
         @command
         def add(self, name: str) -> str:
             return super().add(name)
@@ -76,7 +76,7 @@ def test_related_classes_call_each_other_without_a_warning(caplog):
 def test_a_stub_or_a_renamed_class_works_with_one_warning(caplog):
     """Nothing tells it from a wrong class. A transactional class needs the right name."""
 
-    class UsersStub(TypedStateMachine):
+    class UsersStub(TypedStateMachine, transactional=False):
         @command
         def add(self, name: str) -> str: ...
 

@@ -17,7 +17,7 @@ class Point(msgspec.Struct, frozen=True):
     y: int
 
 
-class Base(TypedStateMachine):
+class Base(TypedStateMachine, transactional=False):
     tags: set[str]
     limit: int
     points: "list[Later]"
@@ -84,7 +84,7 @@ def test_a_field_that_was_added_gets_what_a_new_instance_has() -> None:
 def test_init_sets_only_what_the_class_body_declares() -> None:
     """The first instance raises the error, not the first snapshot."""
 
-    class Forgetful(TypedStateMachine):
+    class Forgetful(TypedStateMachine, transactional=False):
         def __init__(self) -> None:
             self.cache = {}
 
@@ -107,7 +107,7 @@ def test_an_annotation_in_init_declares_nothing(base, is_part) -> None:
 def test_attributes_that_are_no_state_are_left_alone() -> None:
     """Properties store into declared fields. A class that writes its own snapshots may have any attribute."""
 
-    class Behind(TypedStateMachine):
+    class Behind(TypedStateMachine, transactional=False):
         real: int = 0
 
         def _set(self, value: int) -> None:
@@ -118,7 +118,7 @@ def test_attributes_that_are_no_state_are_left_alone() -> None:
         def __init__(self) -> None:
             self.shown = 4
 
-    class ByHand(TypedStateMachine):
+    class ByHand(TypedStateMachine, transactional=False):
         def __init__(self) -> None:
             self.anything = object()
 
@@ -139,7 +139,7 @@ def test_attributes_that_are_no_state_are_left_alone() -> None:
 def test_a_field_without_a_value_is_refused_at_construction() -> None:
     """An annotation alone gives no value, so a snapshot would lack the field."""
 
-    class Half(TypedStateMachine):
+    class Half(TypedStateMachine, transactional=False):
         total: int
 
         def __init__(self, full: bool) -> None:
@@ -157,19 +157,19 @@ def test_annotations_that_mean_nothing_are_named() -> None:
     class Local(msgspec.Struct):
         n: int
 
-    class Hidden(TypedStateMachine):
+    class Hidden(TypedStateMachine, transactional=False):
         it: "list[Local]"
 
     with pytest.raises(TypeError, match=r"Hidden: cannot resolve an annotation.*Local.*module level"):
         Hidden()
 
-    class Unfit(TypedStateMachine):
+    class Unfit(TypedStateMachine, transactional=False):
         it: complex = 1j
 
     with pytest.raises(TypeError, match=r"Unfit\.it cannot be part of a snapshot"):
         Unfit()
 
-    class Taken(TypedStateMachine):
+    class Taken(TypedStateMachine, transactional=False):
         compact: dict[str, int]  # type: ignore[assignment]
 
     with pytest.raises(TypeError, match=r"Taken\.compact: this is a name of StateMachine"):

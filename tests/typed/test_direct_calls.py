@@ -113,7 +113,7 @@ def test_the_warning_fails_no_test_that_makes_errors_of_warnings(warnings_reach_
 def test_a_wrong_argument_warns_without_transactions():
     """The method still gets the argument."""
 
-    class Plain(TypedStateMachine):
+    class Plain(TypedStateMachine, transactional=False):
         @query
         def show(self, count: int) -> str:
             return repr(count)
@@ -125,7 +125,7 @@ def test_a_wrong_argument_warns_without_transactions():
 def test_a_default_that_a_cluster_converts_does_not_warn(recwarn):
     """An empty tuple is the usual default of a sequence."""
 
-    class Plain(TypedStateMachine):
+    class Plain(TypedStateMachine, transactional=False):
         @query
         def count(self, tags: Sequence[str] = ()) -> int:
             return len(tags)
@@ -155,7 +155,7 @@ def test_a_command_works_only_above_other_decorators():
     def logged(function):
         return lambda self: function(self)
 
-    class Shop(TypedStateMachine):
+    class Shop(TypedStateMachine, transactional=False):
         @logged
         @command
         def hidden(self) -> None: ...

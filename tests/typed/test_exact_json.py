@@ -71,7 +71,7 @@ class Checked:
 
 
 def on_command_line(hint: Any, text: str) -> Any:
-    class Machine(TypedStateMachine):
+    class Machine(TypedStateMachine, transactional=False):
         @command
         def take(self, value: hint) -> None:
             pass

@@ -17,7 +17,7 @@ class Item(msgspec.Struct):
     count: int
 
 
-class Stock(TypedStateMachine):
+class Stock(TypedStateMachine, transactional=False):
     counts: dict[int, int]
     items: dict[int, Item]
     keys: set[int]

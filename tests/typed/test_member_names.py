@@ -16,13 +16,13 @@ FROM_ZERO = "class Status(IntEnum): PAID = 0; OPEN = 1"
 SWAPPED = "class Status(str, Enum): OPEN = 'PAID'; PAID = 'OPEN'"
 
 OLD = """
-class App(TypedStateMachine):
+class App(TypedStateMachine, transactional=False):
     orders: list[Status] = list(Status)
 """
 NEW = """
 from copy import deepcopy
 from pickle import dumps, loads
-class App(TypedStateMachine):
+class App(TypedStateMachine, transactional=False):
     snapshot_version = 2
     orders: list[str]
     @migrates(from_version=1)
@@ -179,7 +179,7 @@ RECORDS = """
 class Order(NamedTuple):
     status: Status | None
     note: str = ""
-class App(TypedStateMachine):
+class App(TypedStateMachine, transactional=False):
     snapshot_version = 2
     x: dict[Status, list[tuple[str, Order]]]
     keep = migrates(from_version=1)(lambda self, state: state)

@@ -39,7 +39,7 @@ class Undeclared(OutOfStock):
     """A subclass that is not declared."""
 
 
-class Store(TypedStateMachine):
+class Store(TypedStateMachine, transactional=False):
     errors = (OutOfStock, Plain, Strange)
 
     stock: dict[str, int]
@@ -122,7 +122,7 @@ def test_a_name_is_given_once() -> None:
 
     with pytest.raises(TypeError, match="two methods named 'n'"):
 
-        class Mixed(TypedStateMachine):
+        class Mixed(TypedStateMachine, transactional=False):
             @command(name="n")
             def one(self) -> None:
                 return None
@@ -235,7 +235,7 @@ def test_options_are_for_queries_and_calls() -> None:
 # --- arguments that do not fit --------------------------------------------------------------------------------------
 
 
-class Queue(TypedStateMachine):
+class Queue(TypedStateMachine, transactional=False):
     jobs: list[str]
 
     @command
@@ -290,7 +290,7 @@ def test_what_is_no_typed_call_is_told_where_calls_come_from() -> None:
 def test_arguments_are_bound_as_python_binds_them() -> None:
     """A required keyword may follow a default. Parameters that are positional or keywords only stay so."""
 
-    class Adder(TypedStateMachine):
+    class Adder(TypedStateMachine, transactional=False):
         @command
         def add(self, a: int, /, b: int = 20, *, c: int, d: int = 4000) -> int:
             return a + b + c + d
@@ -306,7 +306,7 @@ def test_arguments_are_bound_as_python_binds_them() -> None:
 def test_copies_of_a_method_share_its_codecs(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each use of an inherited method, or of `options`, makes a copy. Only the first one resolves the annotations."""
 
-    class Base(TypedStateMachine):
+    class Base(TypedStateMachine, transactional=False):
         @command
         def first(self, numbers: list[int]) -> int:
             return numbers[0]
@@ -339,7 +339,7 @@ def test_plain_arguments_are_encoded_like_all_others(hint: Any) -> None:
         assert outcome(value) == outcome(value=value)
 
 
-class Calendar(TypedStateMachine):
+class Calendar(TypedStateMachine, transactional=False):
     @command
     def plan(self, starts_at: datetime) -> None:
         pass

@@ -205,7 +205,7 @@ def test_large_set_gives_up_its_nan(item):
 def test_snapshot_restores_a_large_value_under_nan(cls, is_migrated):
     """The further blocks of such a value name its key."""
 
-    class Next(TypedStateMachine):
+    class Next(TypedStateMachine, transactional=False):
         snapshot_version = 2
         held: cls[float, list[int]]
 

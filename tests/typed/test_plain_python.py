@@ -27,7 +27,7 @@ from tests.typed.programs import FIELDS, Program, contents, describe
 COMMANDS = 25
 
 
-class Base(TypedStateMachine):
+class Base(TypedStateMachine, transactional=False):
     @command
     def run(self, seed: int) -> str:
         return run(Program(seed, self, self.declared(), is_model=False), self.fail)

@@ -91,6 +91,6 @@ class Inner:
 @dataclass
 class Outer:
     inner: list[Inner]
-class App(TypedStateMachine):
+class App(TypedStateMachine, transactional=False):
     outer: dict[str, Outer]
 """)

@@ -590,7 +590,7 @@ def test_class_without_source_passes():
 def test_migration_gets_the_names_of_enum_members_and_may_store_a_zone():
     """The base class changes nothing about migrations."""
 
-    class Old(TypedStateMachine):
+    class Old(TypedStateMachine, transactional=False):
         statuses: tuple[Status, ...] = (Status.PAID,)
 
     class New(Replicated):

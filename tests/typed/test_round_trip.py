@@ -51,7 +51,7 @@ class Derived(Plain):
 Small = Annotated[int, msgspec.Meta(ge=0, le=9)]
 
 
-class State(TypedStateMachine):
+class State(TypedStateMachine, transactional=False):
     """One field of each type, and a command that runs code from a test."""
 
     total: float = 0
@@ -167,7 +167,7 @@ class Line:
         assert self.count > 0
 
 
-class Orders(TypedStateMachine):
+class Orders(TypedStateMachine, transactional=False):
     lines: list[list[Line]]
     numbers: list[list[int]]
 
@@ -358,7 +358,7 @@ def compare_replicas(data: st.DataObject) -> None:
         )
     )
 
-    class Random(TypedStateMachine):
+    class Random(TypedStateMachine, transactional=False):
         first: list[item]  # type: ignore[valid-type]
         second: dict[str, other_item]  # type: ignore[valid-type]
 
@@ -428,7 +428,7 @@ def test_types_that_cannot_be_kept_are_refused_in_the_declaration(hint: Any, tex
 def test_results_are_of_their_declared_type() -> None:
     """An integer becomes a float on every replica if that is declared. Other wrong types raise an error."""
 
-    class Results(TypedStateMachine):
+    class Results(TypedStateMachine, transactional=False):
         @command
         def half(self, of: int) -> float:
             return of // 2
@@ -447,7 +447,7 @@ def test_results_are_of_their_declared_type() -> None:
 def test_only_commands_change_the_state_of_a_running_node() -> None:
     """Direct changes by the program would be lost, so they raise an error. So do changes by queries."""
 
-    class Inventory(TypedStateMachine):
+    class Inventory(TypedStateMachine, transactional=False):
         stock: dict[str, int]
         items: list[Open]
 

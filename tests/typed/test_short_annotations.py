@@ -195,7 +195,7 @@ def test_the_error_of_a_writing_query_is_exported():
     """A test can catch it by a public name."""
     app = load("""
 from octopii import query
-class App(TypedStateMachine):
+class App(TypedStateMachine, transactional=False):
     n: int = 0
     @query
     def look(self) -> None: self.n += 1

@@ -73,7 +73,7 @@ class Patch(msgspec.Struct, dict=True):
     tags: list[str] | msgspec.UnsetType = msgspec.UNSET
 
 
-class Plain(TypedStateMachine):
+class Plain(TypedStateMachine, transactional=False):
     accounts: dict[str, Account] = {"ann": Account(100, [1, 2]), "bob": Account(0), "eve": Account(0)}
     orders: list[int] = [1, 2, 3]
     short: Annotated[list[int], msgspec.Meta(max_length=1)] = []

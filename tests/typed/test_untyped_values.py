@@ -17,7 +17,7 @@ class Event:
     details: dict[str, Any]
 
 
-class Plain(TypedStateMachine):
+class Plain(TypedStateMachine, transactional=False):
     count: int = 0
 
     @command
@@ -51,7 +51,7 @@ def test_an_argument_that_would_change_is_refused(value: Any) -> None:
 def test_other_classes_send_such_an_argument_and_warn_once(caplog) -> None:
     """Programs for release 1.0 pass tuples, and expect lists."""
 
-    class Old(TypedStateMachine):
+    class Old(TypedStateMachine, transactional=False):
         @query
         def show(self, value: Any) -> str:
             return repr(value)

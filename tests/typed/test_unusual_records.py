@@ -40,7 +40,7 @@ class Priced(msgspec.Struct):
     fee: float = 0
 
 
-class Base(TypedStateMachine):
+class Base(TypedStateMachine, transactional=False):
     @command
     def run(self, code: str) -> str:
         return repr(eval(code, {"it": self.it, "self": self, "Line": Line, "struct": struct}))

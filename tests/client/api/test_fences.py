@@ -15,7 +15,7 @@ from octopii.testing.cluster import LocalCluster
 pytestmark = pytest.mark.integration
 
 
-class Reports(TypedStateMachine):
+class Reports(TypedStateMachine, transactional=False):
     """Counts reports."""
 
     count: int = 0

@@ -5,7 +5,7 @@ from octopii.django import DjangoSqlite
 from octopii.machines import CompositeStateMachine
 
 
-class Counter(TypedStateMachine):
+class Counter(TypedStateMachine, transactional=False):
     count: int = 0
 
     @command

@@ -12,7 +12,7 @@ from octopii.typed.transactional import is_active
 from tests.replica.clusters import Cluster
 
 
-class Plain(TypedStateMachine):
+class Plain(TypedStateMachine, transactional=False):
     history: str = ""
 
     @command

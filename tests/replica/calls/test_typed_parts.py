@@ -13,15 +13,15 @@ from tests.typed.shop import Items, Users, shop
 ADD = b"items:" + Items.add.encode("apple")
 
 
-class Without(TypedStateMachine):
+class Without(TypedStateMachine, transactional=False):
     pass
 
 
-class Removed(TypedStateMachine):
+class Removed(TypedStateMachine, transactional=False):
     removed_commands = ("add",)
 
 
-class Changed(TypedStateMachine):
+class Changed(TypedStateMachine, transactional=False):
     @command
     def add(self, name: int) -> None: ...
 

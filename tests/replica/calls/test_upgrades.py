@@ -268,7 +268,7 @@ def test_what_waits_for_a_version_is_bounded() -> None:
     assert [reply for _, reply in node.replica.outbox.take(None).replies if isinstance(reply, requests.Failure)][-1:]
 
 
-class Inventory(TypedStateMachine):
+class Inventory(TypedStateMachine, transactional=False):
     stock: dict[str, int]
 
     @command

@@ -4,7 +4,7 @@ from octopii import TypedStateMachine, command
 from octopii.errors import CommandError
 
 
-class Holds(TypedStateMachine):
+class Holds(TypedStateMachine, transactional=False):
     """Seats that are held for a while. It records what it found at each compaction."""
 
     holds: dict[str, float]

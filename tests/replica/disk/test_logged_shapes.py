@@ -21,7 +21,7 @@ class Status(Enum):
 class Account:
     status: Status
     balance: Annotated[int, Meta(ge=0)] = 0
-class App(TypedStateMachine):
+class App(TypedStateMachine, transactional=False):
     total: int = 0
     @command
     def add(self, account: Account) -> int:

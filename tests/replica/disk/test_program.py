@@ -12,7 +12,7 @@ from octopii.wire.requests import ForceSnapshot
 from tests.replica.direct import ORIGIN, Direct, DirectNode
 
 
-class Shop(TypedStateMachine):
+class Shop(TypedStateMachine, transactional=False):
     stock: dict[str, int]
 
     @command

@@ -173,7 +173,7 @@ def test_results_of_the_same_type_are_compared_and_others_are_unchecked():
     assert cluster.leader.replica.status.report()["digest"]["unchecked_fields"] == ["statement()"]
 
     def lottery(number):
-        class Lottery(TypedStateMachine):
+        class Lottery(TypedStateMachine, transactional=False):
             @command
             def draw(self) -> int:
                 return number

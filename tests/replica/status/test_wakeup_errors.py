@@ -13,7 +13,7 @@ from tests.replica.deploys import result, running, warnings
 WAKEUPS = {"none": None, "date": date(2030, 1, 1), "nan": math.nan}
 
 
-class Alarm(TypedStateMachine):
+class Alarm(TypedStateMachine, transactional=False):
     name: str = "none"
 
     @command

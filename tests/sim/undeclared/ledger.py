@@ -17,7 +17,7 @@ class Line(NamedTuple):
     rates: str
 
 
-class Ledger(TypedStateMachine):
+class Ledger(TypedStateMachine, transactional=False):
     """Only a priced line depends on the host, so a changed node can go unnoticed for long."""
 
     lines: list[Line]

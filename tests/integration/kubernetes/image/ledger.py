@@ -15,7 +15,7 @@ PAUSE_SECONDS = 0.1
 TIMEOUT_SECONDS = 60.0
 
 
-class Ledger(TypedStateMachine):
+class Ledger(TypedStateMachine, transactional=False):
     """A list of numbers, in which a lost or a repeated write shows."""
 
     numbers: list[int]
