@@ -38,7 +38,7 @@ class DirectNode:
         )
         self.applier.state.gate.local = directory.local_program
         self.replica = Replica(
-            config, directory, idle_connections(), rng=random.Random(config.node_id), now=0.0, wall=0
+            config, directory, idle_connections(), rng=random.Random(config.node_id), secret=b"secret", now=0.0, wall=0
         )
         self.replies: list[Reply] = []
 

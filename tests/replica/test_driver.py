@@ -20,7 +20,9 @@ class Recorder:
     def __init__(self) -> None:
         config = Config(node_id=1, is_initial_leader=True, data_dir="/node-1")
         directory = DataDirectory(config, vfs=MemoryFileSystem(), storage_id=b"s" * 16)
-        self.replica = Replica(config, directory, idle_connections(), rng=random.Random(1), now=0.0, wall=0)
+        self.replica = Replica(
+            config, directory, idle_connections(), rng=random.Random(1), secret=b"secret", now=0.0, wall=0
+        )
         self.syncs: list[SyncTicket] = []
         self.calls: list[str] = []
         self.driver = ReplicaDriver(

@@ -339,7 +339,7 @@ def test_a_warning_ends_with_its_reason() -> None:
     """It is derived from the current state."""
     config = Config(node_id=1, peers={2: "127.0.0.1:5002"}, data_dir="/node-1")
     directory = DataDirectory(config, vfs=MemoryFileSystem(), storage_id=b"s" * 16)
-    replica = Replica(config, directory, idle_connections(), rng=random.Random(1), now=0.0, wall=0)
+    replica = Replica(config, directory, idle_connections(), rng=random.Random(1), secret=b"secret", now=0.0, wall=0)
     replica.snapshots.snapshotter.on_failed(SnapshotFailed("the disk is full"))
     assert list(replica.status.warnings.find()) == ["snapshot"]
     replica.snapshots.snapshotter.on_durable(write_snapshot(Parts(), b"x"))
