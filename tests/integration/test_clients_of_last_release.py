@@ -18,6 +18,7 @@ import pytest
 
 from octopii import BlockingClient, JobFailed
 from octopii.cli.exit_codes import EXIT_NOT_APPLIED
+from octopii.store.messages import MAX_VALUE_BYTES
 from octopii.version import CLUSTER_VERSION
 from tests.cli.processes import octopii
 from tests.integration.rollouts import Rollout, release, wait_for
@@ -130,6 +131,27 @@ def test_the_command_line_shows_a_job(pairing, depot):
 def test_the_command_line_writes_a_key(pairing):
     pairing.run("kv", "put", "from/shell", "hello")
     assert pairing.client.kv.get("from/shell").value == b"hello"
+
+
+def test_the_command_line_exports_several_pages_beside_a_writer(pairing):
+    keys, stop = [f"large/{number:02}" for number in range(20)], threading.Event()
+    for key in keys:
+        pairing.client.kv.put(key, "x" * MAX_VALUE_BYTES, ttl=600)
+
+    def write():
+        while not stop.is_set():
+            pairing.client.kv.put(keys[0], "small", ttl=600)
+
+    with ThreadPoolExecutor() as pool:
+        writer = pool.submit(write)
+        try:
+            lines = [json.loads(line) for line in pairing.run("kv", "export", "large/").splitlines()]
+        finally:
+            stop.set()
+        writer.result()
+    for key in keys:
+        pairing.client.kv.delete(key)
+    assert [(line["key"], line["ttl"]) for line in lines] == [(key, 600) for key in keys]
 
 
 def test_the_command_line_saves_a_backup_that_both_releases_read(pairing, environments, tmp_path, depot):

@@ -123,22 +123,21 @@ class KeyReader:
 
     async def read_prefix(self, request: Request, options: ReadOptions, timeout: float) -> Response:
         """Return up to `limit` keys, however many pages of the store they fill."""
-        prefix, limit, consistency = request.name, options.limit, options.consistency
-        first = last = await read_first_page(
-            self._kv, prefix, start=options.start, limit=limit, consistency=consistency, timeout=timeout
+        prefix, start, limit, consistency = request.name, options.start, options.limit, options.consistency
+        found = await read_first_page(
+            self._kv, prefix, start=start, limit=limit, consistency=consistency, timeout=timeout
         )
-        found = dict(first)
-        if first.next and len(first) < limit:
+        if found.next and len(found) < limit:
+            del found  # all keys have to be of one revision, and this page would be old after the wait
             timeout = await self._long_reads.take(1, timeout)
             try:
-                last = await self._kv.get_prefix(
-                    prefix, start=first, limit=limit - len(first), consistency=consistency, timeout=timeout
+                found = await self._kv.get_prefix(
+                    prefix, start=start, limit=limit, consistency=consistency, timeout=timeout
                 )
             finally:
                 self._long_reads.give_back()
-            found.update(last)
         items = [key_fields(name, item.value, item.revision) for name, item in found.items()]
-        return json_response({"revision": first.revision, "items": items, "next": last.next})
+        return json_response({"revision": found.revision, "items": items, "next": found.next})
 
 
 def key_fields(key: str, value: bytes | None, revision: int) -> dict[str, Any]:
