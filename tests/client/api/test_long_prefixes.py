@@ -176,6 +176,18 @@ def test_the_result_is_the_state_at_the_last_read(filled, start, limit):
 
 
 @pytest.mark.usefixtures("small_pages")
+def test_a_limit_is_filled_while_a_consumer_deletes_the_first_keys(filled):
+    keys = [f"queue/{number:02}" for number in range(99)]
+    state, query = filled(keys), GetPrefix("queue/", limit=5)
+
+    def answer(message, number):
+        write(state, KeyChange(keys[number], None))
+        return state.query(message)
+
+    assert contents(read(query, answer)[0]) == present(state, query)
+
+
+@pytest.mark.usefixtures("small_pages")
 def test_a_quiet_store_is_read_only_once(filled):
     state = filled()
     assert read(GetPrefix("account/"), lambda message, _number: state.query(message))[1] == 3
