@@ -80,13 +80,23 @@ def test_the_recipe_waits_for_a_reader_that_has_committed_the_first_offset(disk)
 
 @pytest.mark.parametrize(("consistency", "processed"), [(AtLeastOnce(1), 0), (StrictlyAtOnce(), 10)])
 def test_processed_offset_leaves_out_a_read_that_a_crash_would_repeat(disk, consistency, processed):
-    """`cursors` and `lag` count that read."""
+    """So does `cursors`, but `lag` counts that read."""
     with open_log(disk, consistency) as log:
         read(log, "billing")
         stats = log.stats("orders")
     assert stats.processed_offset == processed
-    assert stats.cursors == {"billing": 10}
+    assert stats.cursors == {"billing": processed}
     assert stats.lag == {"billing": 90}
+
+
+def test_a_trim_to_the_cursors_keeps_the_entries_in_work(disk):
+    with open_log(disk, AtLeastOnce(1)) as log:
+        read(log, "billing")
+        read(log, "billing")
+        log.trim("orders", min(log.stats("orders").cursors.values()))
+        crashed = disk.after_crash(survive_all)
+    with open_log(crashed, AtLeastOnce(1)) as log:
+        assert read(log, "billing", 100) == list(range(10, 100))
 
 
 def test_processed_offset_without_cursors_is_the_first_offset(disk):
@@ -108,10 +118,10 @@ def test_processed_offset_stays_within_the_topic(disk):
         assert log.stats("orders").processed_offset == 50
 
 
-def test_processed_offset_is_optional_and_the_last_field():
+def test_processed_offset_and_lag_are_optional_and_the_last_fields():
     """A program may build the statistics from the other fields, and finds these at their positions."""
     stats = TopicStats(name="t", first_offset=1, next_offset=3, synced_offset=2, bytes=9, blocks=4, cursors={})
-    assert msgspec.structs.astuple(stats) == ("t", 1, 3, 2, 9, 4, {}, 0)
+    assert msgspec.structs.astuple(stats) == ("t", 1, 3, 2, 9, 4, {}, 0, {})
 
 
 def test_the_first_read_of_a_cursor_needs_no_room(disk):
