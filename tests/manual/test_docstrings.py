@@ -173,10 +173,10 @@ def test_an_example_of_the_log_runs(call: str, tmp_path, monkeypatch) -> None:
 
     async def run() -> None:
         if call.startswith("Async"):
-            async with walrus.AsyncWalrus("log") as log:
+            async with walrus.AsyncWalrus("log", consistency=walrus.AtLeastOnce(100)) as log:
                 await run_example(call, log=log)
         else:
-            with walrus.Walrus("log") as log:
+            with walrus.Walrus("log", consistency=walrus.AtLeastOnce(100)) as log:
                 await run_example(call, log=log)
 
     monkeypatch.chdir(tmp_path)

@@ -114,7 +114,7 @@ def test_entries_get_the_time_of_the_migration(tmp_path):
     path, start = stored(tmp_path, "log"), time.time()
     migrate(path)
     with Walrus(path) as log:
-        assert log.read_next("orders").time >= start - 1
+        assert log.read_next("orders", True).time >= start - 1
 
 
 def assert_fails(path, status, text):

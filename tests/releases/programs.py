@@ -264,7 +264,7 @@ def write_log(log):
     log.batch_append_for_topic("orders", [b"", b"\x00\xff", *(b"batch %d" % number for number in range(60))])
     log.append_for_topic("größe", b"large " * 250)
     log.trim("orders", 15)
-    log.read_next("orders")
+    log.read_next("orders", True)
     log.commit("orders", 40, cursor="billing")
     log.commit("orders", 80, cursor="ahead")
     log.replace_from("orders", 45, [b"replaces blocks", b"dropped"])

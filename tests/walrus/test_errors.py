@@ -116,7 +116,7 @@ def test_trim_makes_room_on_a_full_disk() -> None:
     with pytest.raises(LogFull):
         _fill(log)
     end = log.stats("t").next_offset
-    assert log.read_next("t") is not None
+    assert log.read_next("t", True) is not None
     log.trim("t", end)
     assert [log.append_for_topic("t", bytes(300)) for _ in range(3)] == [end, end + 1, end + 2]
 

@@ -50,7 +50,7 @@ def test_waiting_for_entries(log: Walrus) -> None:
 
     def consume() -> None:
         while len(read) < count and log.wait("t"):
-            entry = log.read_next("t")
+            entry = log.read_next("t", True)
             assert entry is not None
             read.append(entry.data)
 
@@ -170,9 +170,9 @@ def test_the_log_in_asyncio(tmp_path: Path, schedule: FsyncSchedule, monkeypatch
             assert sorted(offsets) == list(range(200))
             assert await follower == {b"%d" % number for number in range(200)}
             assert await log.wait("t", 0)
-            entry = await log.read_next("t")
+            entry = await log.read_next("t", True)
             assert entry is not None
-            assert (await log.batch_read_for_topic("t", 5))[0].offset == 1
+            assert (await log.batch_read_for_topic("t", 5, True))[0].offset == 1
             assert await log.wait("other", 0.01) is False
             assert "t" in log
 

@@ -37,7 +37,7 @@ def _read_in_turn(log: Log, topics: int, rounds: int) -> tuple[float, float]:
     try:
         for _ in range(rounds):
             for number in range(topics):
-                assert log.read_next(f"t{number}") is not None
+                assert log.read_next(f"t{number}", True) is not None
     finally:
         sys.setprofile(None)
         log._store.read = real  # type: ignore[method-assign]

@@ -13,7 +13,7 @@ def test_a_part_may_end_in_the_padding_of_a_fragment(tmp_path, monkeypatch):
     with Log(tmp_path, fsync_schedule=NoFsync()) as log:
         for entry in entries:
             log.append_for_topic("topic", entry)
-        assert [log.read_next("topic").data for _ in entries] == entries
+        assert [log.read_next("topic", True).data for _ in entries] == entries
 
 
 def test_a_block_of_format_1_is_decoded_to_its_end(tmp_path, monkeypatch):

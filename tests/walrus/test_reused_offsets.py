@@ -215,7 +215,7 @@ def test_follower_yields_what_a_cursor_reads(reader):
                 log.replace_from("t", offset, [b"%d" % step] * generator.randrange(2))
         refill(log, [b"%d %d" % (step, number) for number in range(generator.randrange(9))])
         for _ in range(generator.randrange(6)):
-            if entry := log.read_next("t"):
+            if entry := log.read_next("t", True):
                 assert reader.take(1) == [entry.data], step
 
 

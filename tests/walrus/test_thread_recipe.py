@@ -43,7 +43,7 @@ def test_the_recipe_loses_no_entry_that_has_failed(tmp_path):
         with pytest.raises(ZeroDivisionError):
             consume(log, lambda entry: 1 / (entry.offset - 50))
     with Walrus(tmp_path) as log:
-        assert 0 < log.read_next("orders").offset <= 50
+        assert 0 < log.read_next("orders", True).offset <= 50
 
 
 def empty(log):

@@ -128,7 +128,7 @@ def test_statistics_for_metrics(tmp_path: Path) -> None:
     """One call has the numbers of all topics, the unread entries of each cursor, and whether the log can be written."""
     with Walrus(tmp_path / "log") as log:
         log.extend("t", [b"x"] * 5)
-        log.read_next("t", cursor="mail")
+        log.read_next("t", True, cursor="mail")
         log.append("u", b"x")
         stats = log.stats()
         assert stats.topics == {"t": log.stats("t"), "u": log.stats("u")}

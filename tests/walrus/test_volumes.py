@@ -97,7 +97,7 @@ def test_the_last_space_is_for_trims_and_cursors(tmp_path, set_free):
         log.commit("orders", 60)
         log.trim("orders", 50)
     with Log(tmp_path) as log:
-        assert (log.first_offset("orders"), log.read_next("orders").offset) == (50, 60)
+        assert (log.first_offset("orders"), log.read_next("orders", True).offset) == (50, 60)
 
 
 def test_new_segments_leave_the_last_space_free(monkeypatch):

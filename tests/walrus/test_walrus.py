@@ -235,8 +235,8 @@ def test_the_defaults_lose_no_entry_and_repeat_no_read() -> None:
     system = MemoryFileSystem()
     log = Walrus(DIRECTORY, vfs=system)
     log.extend("t", [b"read", b"x" * 100_000])
-    assert log.read_next("t").data == b"read"
+    assert log.read_next("t", True).data == b"read"
     system.crash(survive_none)
     with Walrus(DIRECTORY, vfs=system) as again:
-        assert [entry.offset for entry in again.batch_read_for_topic("t", 1 << 20)] == [1]
+        assert [entry.offset for entry in again.batch_read_for_topic("t", 1 << 20, True)] == [1]
         assert again.stats("t").blocks == 2

@@ -44,7 +44,7 @@ def _write(log: Walrus, topic: str) -> None:
         offsets = log.extend(topic, [payload(topic, start + each) for each in range(BATCH_ENTRIES[topic])])
         _report("appended", topic, offsets.stop)
 
-        cursor = log.read_next(topic).offset + 1
+        cursor = log.read_next(topic, True).offset + 1
         _report("read", topic, cursor)
 
         if may_trim and appends % APPENDS_PER_TRIM == 0:
