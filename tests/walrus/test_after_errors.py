@@ -174,6 +174,33 @@ def test_a_close_confirms_no_entry_whose_consumer_was_cancelled_at_work(disk, is
     assert disk.cursor() == (3 if is_replaced else 1)
 
 
+def run_consumer(work):
+    """Let a task of its own read two entries and then call `work`. Nobody looks at its outcome."""
+
+    async def consume(log):
+        await log.read_next("t")
+        await log.read_next("t")
+        work()
+
+    async def main():
+        async with AsyncWalrus("/orders", consistency=AtLeastOnce(1)) as log:
+            await asyncio.wait([asyncio.create_task(consume(log))])
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize(("work", "cursor"), [(lambda: 1 / 0, 1), (lambda: None, 2)], ids=["raises", "returns"])
+def test_a_close_confirms_the_entry_of_an_ended_consumer_unless_it_has_failed(disk, work, cursor):
+    run_consumer(work)
+    assert disk.cursor() == cursor
+
+
+def test_the_exception_of_a_failed_consumer_is_still_logged(disk, caplog):
+    """Asyncio no longer logs it, because the close has looked at it."""
+    run_consumer(lambda: 1 / 0)
+    assert "ZeroDivisionError" in caplog.text
+
+
 def test_a_sync_that_nobody_awaits_leaves_no_traceback_after_a_close(disk, caplog):
     """Its `LogClosed` concerns nobody."""
 
