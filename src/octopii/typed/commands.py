@@ -11,6 +11,9 @@ would return an error where other replicas changed their state. Three rules prev
 
     call            [name, [argument, ...]]
     guarded call    [name, [argument, ...], version]
+    older call      [name, [argument, ...], [[record, field], ...]]
+
+A leader logs an older call in place of a call whose caller lacks these fields; see evolution/resets.py.
 
 The same holds for the typed parts of a composite, whose calls follow a prefix such as "items:".
 """
@@ -19,7 +22,7 @@ import inspect
 import re
 from collections.abc import Iterable, Mapping
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final, TypeAlias
 
 import msgspec
 
@@ -45,8 +48,12 @@ NAMES_NO_PART: Final = "the typed call names no part; choose one with Class.meth
 WRONG_PREFIX: Final = (NOT_A_CALL, NAMES_NO_PART)
 """The rejections of a call that names a part although the class is alone, or the reverse."""
 
+Lacking: TypeAlias = tuple[tuple[str, str], ...]
+"""The fields that a caller does not know, each with the name of its record first."""
+
 decode_call: Final = msgspec.msgpack.Decoder(tuple[str, msgspec.Raw]).decode
 _decode_guarded = msgspec.msgpack.Decoder(tuple[str, msgspec.Raw, int]).decode
+_decode_older = msgspec.msgpack.Decoder(tuple[str, msgspec.Raw, Annotated[Lacking, msgspec.Meta(min_length=1)]]).decode
 _encode = msgspec.msgpack.Encoder().encode
 
 _no_arguments = msgspec.Raw(_encode([]))
@@ -71,13 +78,27 @@ def split_prefix(command: bytes) -> tuple[str, bytes]:
 
 
 def called_name(call: bytes) -> str | None:
-    """Return the name in a call, guarded or not; None for other bytes."""
-    for decode in (decode_call, _decode_guarded):
+    """Return the name in a call, of any form; None for other bytes."""
+    for decode in (decode_call, _decode_guarded, _decode_older):
         try:
             return decode(call)[0]
         except (msgspec.DecodeError, RecursionError, UnicodeDecodeError):
             continue
     return None
+
+
+def older_call(call: bytes, lacking: Lacking) -> bytes:
+    """Return a plain call with the fields that its caller lacks."""
+    return _encode((*decode_call(call), lacking))
+
+
+def split_lacking(call: bytes) -> tuple[bytes, Lacking]:
+    """Undo `older_call`. For other bytes, return these bytes and no fields."""
+    try:
+        name, arguments, lacking = _decode_older(call)
+    except (msgspec.DecodeError, RecursionError, UnicodeDecodeError):
+        return call, ()
+    return _encode((name, arguments)), lacking
 
 
 def is_guarded(command: bytes) -> bool:
@@ -145,6 +166,10 @@ class CommandTable:
         try:
             name, arguments = decode_call(command)
         except (msgspec.DecodeError, RecursionError, UnicodeDecodeError):
+            plain, lacking = split_lacking(command)
+            if lacking:  # the checks of callers come before this guard
+                guarded = self._guarded(plain)
+                return command if guarded is plain else guarded
             # Only leaders write guarded calls. What is no call at all, every program rejects in the same way.
             forged = called_name(command)
             return command if forged is None else _refused(forged)
