@@ -1,7 +1,6 @@
 """Visits the records and the members of enums in a stored value, without their classes."""
 
 import contextlib
-from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
@@ -71,18 +70,6 @@ def require_known_fields(data: bytes, shape: Shape) -> None:
     """Raise `msgspec.ValidationError` if a decoder for this shape would skip a field of an encoded value."""
     if unknown := [f"{record}.{slot}" for record, slot in find_unknown_fields(data, shape)]:
         raise msgspec.ValidationError(f"the caller's types lack {', '.join(unknown)}")
-
-
-def count_records(data: bytes | msgspec.Raw, shape: Shape) -> Counter[int]:
-    """Return how many records an encoded value has, by their node."""
-    counts = Counter[int]()
-
-    def visit(at: int, value: Any) -> Any:
-        counts[at] += shape[at].kind == "record"
-        return value
-
-    visit_encoded(data, shape, 0, visit)
-    return counts
 
 
 def _map_record(value: Any, shape: Shape, node: ShapeNode, visit: Visit) -> Any:
