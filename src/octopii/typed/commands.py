@@ -13,7 +13,7 @@ would return an error where other replicas changed their state. Three rules prev
     guarded call    [name, [argument, ...], version]
     older call      [name, [argument, ...], [[record, field], ...]]
 
-A leader logs an older call in place of a call whose caller lacks these fields; see evolution/resets.py.
+A leader logs an older call in place of a call whose caller lacks these fields; see resets.py.
 
 The same holds for the typed parts of a composite, whose calls follow a prefix such as "items:".
 """

@@ -149,10 +149,10 @@ class Writes:
         def note(holder: Any, key: Any, old: Any) -> None:
             earlier.setdefault(id(holder), (holder, {}))[1][key] = old
 
-        for node in tracker.changed:
-            if isinstance(node, RecordNode):
-                for name, old in (node._change.before or {}).items():
-                    note(node._value, name, old)
+        for changed in tracker.changed:
+            if isinstance(changed, RecordNode):
+                for name, old in (changed._change.before or {}).items():
+                    note(changed._value, name, old)
         for step in reversed(tracker.journal):  # so the earliest value of a slot is noted last
             function, *arguments = step
             node = getattr(function, "__self__", None)
@@ -182,7 +182,7 @@ def _overwrites(sequence: Any, step: Step) -> bool:
     if step[0] == sequence._splice:
         _, start, stop, old = step
         return start < stop and bool(old)
-    return len(step[1]) == 1  # `heapq` shifts items by assigning several at once
+    return len(step[1]) == 1  # `heapq` shifts several items at once, and must not pay for the length of its list
 
 
 def _between_kept(old: Iterable[Any], new: Iterable[Any], *kept: set[Hashable]) -> list[tuple[Any, Any]]:
