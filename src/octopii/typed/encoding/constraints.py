@@ -1,12 +1,12 @@
 """The constraints of pydantic outside its models, such as `PositiveInt`. `Codec` ignores them there.
 
-Callers check the bounds of a parameter. To check any other would change what stored commands do, so they cause a
-warning. So do the constraints that are no bounds, such as `UUID4`: earlier releases have accepted what breaks them.
+Callers check the bounds of a parameter, and a transaction those of what it stores (fields/bounds.py). Any other bounds
+cause a warning. So do the constraints that are no bounds, such as `UUID4`.
 """
 
 import contextlib
 from collections.abc import Callable
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Union
 
 from msgspec import Meta
 
@@ -80,12 +80,52 @@ def _find_records(codec: Codec) -> list[Hint]:
     return [each for each in hints if each.origin is not BoundedDeque]
 
 
-def warn_of_records(codec: Codec) -> None:
+def warn_of_records(codec: Codec, place: str = "") -> None:
     """Warn of the fields with such constraints in the records of a type, unless pydantic checks these records."""
     for cls, arguments, _ in _find_records(codec):
         if not is_pydantic_dataclass(cls) and (record := record_from_class(cls, arguments)):
             for name in (name for name, hint in record.hints.items() if has_unenforced_constraints(hint)):
-                warn_of_ignored(f"{cls.__name__}.{name}")
+                warn_of_ignored(f"{cls.__name__}.{name}{place}")
+
+
+def stored_bounds(metadata: tuple[Any, ...]) -> tuple[dict[str, Any], bool]:
+    """Return the bounds that a stored value with this metadata has to meet, and whether it has further constraints."""
+    metas = [each for each in metadata if isinstance(each, Meta)]
+    has_others = not all(_is_replaced(name, metas) for name in find_other_constraints(metadata))
+    bounds: dict[str, Any] = {}
+    for item in metadata:
+        bounds |= {
+            name: limit
+            for name, limit in find_constraints([item]).items()
+            if (name, limit) != ("min_length", 0)  # `conlist` always has that
+            if not (name in _SUBSTITUTES and _is_replaced(name, metas))
+        }
+        # Pydantic checks the bounds so far before this item converts the value, so the result need not meet them.
+        if bounds and _may_convert_afterwards(item):
+            bounds, has_others = {}, True
+    return bounds, has_others
+
+
+def _may_convert_afterwards(item: Any) -> bool:
+    """Whether an item of metadata may change a value that has passed the checks of the items before it."""
+    if not {"to_lower", "to_upper"}.isdisjoint(find_other_constraints([item])):
+        return True
+    if find_constraints([item]) or find_other_constraints([item]) or not hasattr(item, "__get_pydantic_core_schema__"):
+        return False
+    import pydantic
+
+    return _is_validator(item) and not isinstance(item, pydantic.BeforeValidator)
+
+
+def bounds_check(options: list[tuple[Any, dict[str, Any]]]) -> Callable[[Any], bool] | None:
+    """Return whether a value meets none of these types with their bounds. None if pydantic cannot check them."""
+    try:
+        import pydantic
+    except ImportError:  # the bounds are those of `annotated_types`
+        return None
+    hints = tuple(annotate(hint, [pydantic.Field(**bounds)] if bounds else []) for hint, bounds in options)
+    adapters = _create_adapters(Union[hints])  # noqa: UP007
+    return (lambda value: bool(_validate(adapters, value).broken_bound)) if adapters else None
 
 
 def constraint_check(hint: Any, codec: Codec, where: str) -> Callable[[Any], str] | None:

@@ -100,6 +100,11 @@ def _pydantic_name(thing: Any) -> str:
     return getattr(thing, "__name__", "") if is_own else ""
 
 
+def is_field_info(value: Any) -> bool:
+    """Whether a value is the result of `pydantic.Field`."""
+    return any(_pydantic_name(cls) == "FieldInfo" for cls in type(value).__mro__)
+
+
 def _converted(cls: Any, stored: Any, dump: Callable[[Any], Any], load: Callable[[Any], Any]) -> Any:
     return Annotated[cls, Conversion(stored, lambda value: dump(value) if isinstance(value, cls) else value, load)]
 

@@ -18,6 +18,8 @@ Two shortcuts make the usual case cheaper, and change nothing else:
     quick_commit.py   ends a command that has only stored, moved or removed items, with the functions of admission.py
     compact.py        lets the `__dict__` of a simple dataclass be its node
 
+If a class has bounds of pydantic, bounded_state.py checks them between the two steps of the commit.
+
 Between two commands:
 
 1. The state is exactly what a snapshot would restore, and no mutable object is in it twice.

@@ -85,6 +85,9 @@ class DictNode(Container, dict[Any, Any]):
                 added.append((key if type(key) is exact_key else stored_key(self, key), self[key]))
         return removed, added
 
+    def _written(self, steps: list[Step]) -> tuple[Slots, Slots]:
+        return self._difference({step[1]: step[2] for step in steps if step[0] == self._undo})
+
     def _replace(self, key: Any, value: Any) -> None:
         if self._views is not None:
             self._views.before_change(self, key)

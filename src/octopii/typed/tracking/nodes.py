@@ -259,6 +259,10 @@ class Node:
         """Return the values that the command has removed, and those that it has added."""
         raise NotImplementedError
 
+    def _written(self, steps: list[Step]) -> tuple[Slots, Slots]:
+        """Do the same during a commit, also for immutable values. It takes the steps that `_copy_before` takes."""
+        raise NotImplementedError
+
     def _type_at(self, key: Any) -> DeclaredType:
         item: DeclaredType = self._type.item
         return item

@@ -123,6 +123,11 @@ class RecordNode(Node):
                 removed.append((name, before.get(name)))
         return removed, added
 
+    def _written(self, steps: list[Step]) -> tuple[Slots, Slots]:
+        before, after = self._copy_before(steps), self._copy()
+        removed = [(name, value) for name, value in before.items() if after.get(name, MISSING) is not value]
+        return removed, [(name, value) for name, value in after.items() if before.get(name, MISSING) is not value]
+
     def _type_at(self, key: Any) -> DeclaredType:
         fields = self._type.fields
         return UNCHECKED if fields is None else fields.get(key, UNCHECKED)

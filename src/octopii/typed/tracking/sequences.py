@@ -64,6 +64,29 @@ class SequenceNode(Container):
         wanted = {key: count for key, count in counts.items() if count > 0}
         return removed, self._find(wanted, [last_indexes[key] for key in wanted], shift) if wanted else []
 
+    def _written(self: Any, steps: list[Step]) -> tuple[Slots, Slots]:
+        if not self._type.is_flat:
+            return self._change.removed, self._change.added
+        # A step has the old items, but only the place of the new ones, which later writes may have moved. So the writes
+        # are taken back and then repeated, which costs what they have cost. A copy would cost the whole length.
+        removed: list[Any] = []
+        added: list[Any] = []
+        repeats = []
+        for function, *arguments in steps:
+            if function == self._splice:
+                ranges = [arguments]
+            else:
+                ranges = [[index, index + 1, [old]] for index, old in zip(*arguments)]
+            for start, stop, old_items in ranges:
+                new_items = self._read(start, stop)
+                self._write(start, stop, old_items)
+                repeats.append((start, start + len(old_items), new_items))
+                removed += old_items
+                added += new_items
+        for start, stop, new_items in reversed(repeats):
+            self._write(start, stop, new_items)
+        return [(None, item) for item in removed], [(None, item) for item in added]
+
     def _find(self: Any, wanted: dict[int, int], indexes: list[int], shift: int) -> Slots:
         """Find items by `id`, each a number of times. They have moved by at most `shift` from `indexes`."""
         found: dict[int, Any] = {}

@@ -14,7 +14,7 @@ from octopii.typed.encoding.nan import NAN_CLASSES, has_nan_rules
 from octopii.typed.encoding.sorted_sets import SortedFrozenSet, SortedSet, sort_key
 from octopii.typed.fields import views
 from octopii.typed.fields.values import PLAIN_CLASSES
-from octopii.typed.tracking.nodes import NODE_SLOTS, Container, Step, encode, stored_key, sum_hashes_in_steps
+from octopii.typed.tracking.nodes import NODE_SLOTS, Container, Slots, Step, encode, stored_key, sum_hashes_in_steps
 
 MIN_INDEXED_ITEMS = 32
 """Size from which a set keeps its items sorted, once their order was needed. Smaller sets are sorted each time."""
@@ -69,6 +69,7 @@ class TrackedSet(Container, SortedSet):  # type: ignore[misc]
 
     __slots__ = (*NODE_SLOTS, "_index", "_views")
     _plain = set
+    _has_keys = False
     _index: _Index | None
     _views: views.SnapshotViews | None
 
@@ -97,6 +98,11 @@ class TrackedSet(Container, SortedSet):  # type: ignore[misc]
 
     def _slots(self) -> Iterable[tuple[Any, Any]]:
         return ()
+
+    def _written(self, steps: list[Step]) -> tuple[Slots, Slots]:
+        # Each step is the opposite of its write.
+        removed = [(None, item) for _, item, is_added in steps if is_added]
+        return removed, [(None, item) for _, item, is_added in steps if not is_added]
 
     def _compute_hash(self) -> int:
         return sum_hashes_in_steps(set.__iter__(self), len(self))
