@@ -1,4 +1,4 @@
-"""Callers check the constraints of pydantic on a parameter. In other places outside a model, they cause a warning."""
+"""Callers check the constraints of pydantic on a parameter. Those that nothing checks cause a warning."""
 
 from collections import deque
 from dataclasses import dataclass
@@ -274,13 +274,13 @@ def test_record_says_that_it_ignores_the_constraints(fresh_log):
         count: PositiveInt
 
     taking(list[Line]).encode([Line(1)])
-    assert fresh_log.messages == [f"Line.count {IGNORED}"]
+    assert fresh_log.messages == [f"Line.count in an argument {IGNORED}"]
 
 
-def test_state_field_says_that_it_ignores_the_constraints(fresh_log):
+def test_field_of_a_class_without_transactions_says_that_it_ignores_the_constraints(fresh_log):
     """The remedy is checked, also beside them."""
 
-    class Stock(Replicated):
+    class Stock(TypedStateMachine, transactional=False):
         ignored: PositiveInt = 1
         checked: Annotated[PositiveInt, msgspec.Meta(gt=0)] = 1
 

@@ -1,7 +1,7 @@
 """Finds what MessagePack would lose of a value without a word.
 
-Where no type is declared, as in a `dict[str, Any]`, a `Decimal` arrives as text and a dataclass as a dict. And a record
-arrives without the fields that its declared class lacks.
+Where no type is declared, as in a `dict[str, Any]`, a `Decimal` arrives as text and a dataclass as a dict. A record
+arrives without the fields that its declared class lacks, and a time of day without its zone.
 """
 
 import datetime
@@ -12,6 +12,7 @@ from typing import Any, Final, Union
 
 import msgspec
 
+from octopii.typed.calls.zones import require_kept_zones
 from octopii.typed.encoding.codec import Codec
 from octopii.typed.encoding.hints import Conversion, split_hint, union_members
 from octopii.typed.encoding.pydantic_models import Model, is_model
@@ -121,7 +122,16 @@ def _require_plain(value: Any, is_key: bool = False) -> None:
         raise TypeError(f"a {kind} in it would arrive changed; give it a type annotation")
 
 
-def untyped_check(codec: Codec) -> Callable[[Any], None] | None:
-    """Return what raises `TypeError` for a value that `Any` would change; None if the type has no `Any`."""
+def loss_check(codec: Codec) -> Callable[[Any], None] | None:
+    """Return what raises `TypeError` for a value that `Any` or `time` would change; None if the type has neither."""
     losses = LossCheck(codec, checks_fields=False)
-    return losses.check if losses.has_any else None
+    if not codec.has_times_of_day:
+        return losses.check if losses.has_any else None
+    if not losses.has_any:
+        return require_kept_zones
+
+    def check_both(value: Any) -> None:
+        losses.check(value)
+        require_kept_zones(value)
+
+    return check_both

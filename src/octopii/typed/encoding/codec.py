@@ -61,6 +61,7 @@ class Codec:
         # Unlike `types`, the `nodes` include the fields of models. They have their declared classes by now.
         classes = {split_hint(node.cls).origin for node in nodes if hasattr(node, "cls")}
         self.has_times: Final = DateTimeType in map(type, nodes)
+        self.has_times_of_day: Final = TimeType in map(type, nodes)
         self.may_have_times: Final = not {DateTimeType, TimeType, AnyType}.isdisjoint(map(type, nodes))
         """Whether a value may contain a time zone. A model can have fields of any type."""
         self.runs_post_init: Final = any(hasattr(cls, "__post_init__") for cls in classes)
