@@ -1,4 +1,4 @@
-"""A transaction fails if it leaves a value outside its bounds of pydantic, unless that is a default or was so before."""
+"""A transaction fails if it leaves a value outside its bounds of pydantic, except for defaults and older values."""
 
 import heapq
 import math
@@ -226,7 +226,12 @@ def test_error_has_only_words_of_octopii():
         (list[NonNegativeInt], [1], "self.value.insert(0, -1); self.value.append(2); del self.value[0]", [1, 2]),
         (set[NonNegativeInt], {1}, "self.value.add(-1); self.value.remove(-1)", {1}),
         (dict[str, Account], {"a": Account(1)}, "self.value['a'].balance = -1; del self.value['a']", {}),
-        (list[Tree], [Tree(1, [])], "t = Tree(-1, []); t.children += [t, 'x']; self.value.pop().children.append(t)", []),
+        (
+            list[Tree],
+            [Tree(1, [])],
+            "t = Tree(-1, []); t.children += [t, 'x']; self.value.pop().children.append(t)",
+            [],
+        ),
         (Short, [1, 2], "self.value.append(3); del self.value[0]", [2, 3]),
         (Annotated[float, Field(multiple_of=0.01)], 1.0, "self.value = 19.99", 19.99),
         (NonNegativeInt | Literal[-1], 1, "self.value = -1", -1),
