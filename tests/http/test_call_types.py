@@ -4,9 +4,11 @@ import json
 import re
 from collections import Counter, OrderedDict, defaultdict, deque
 from dataclasses import dataclass, field
+from datetime import time
 from decimal import Decimal
 from typing import Annotated, Literal
 from uuid import UUID, uuid4
+from zoneinfo import ZoneInfo
 
 import msgspec
 import pydantic
@@ -120,6 +122,30 @@ def test_decimal_with_an_absurd_exponent_is_refused_on_the_command_line():
     """No call is sent."""
     with pytest.raises(ConfigError, match="payment: the exponent of a Decimal"):
         parse_arguments(Wallet.pay, ['payment={"amount": 1e99999999999999999}'])
+
+
+class Opening(BaseModel):
+    """JSON has only offsets, so a zone can come only from a validator."""
+
+    hour: Annotated[time, AfterValidator(lambda hour: hour.replace(tzinfo=hour.tzinfo or ZoneInfo("Europe/Berlin")))]
+
+
+class Door(Replicated):
+    @command
+    def open(self, opening: Opening) -> time:
+        return opening.hour
+
+
+def test_time_of_day_keeps_its_offset_or_is_refused_over_http(octopii_cluster):
+    with HttpServer(octopii_cluster(Door, nodes=1).nodes[1]) as server:
+        assert post(server.url, "/v1/call/open", {"opening": {"hour": "09:00:00+02:00"}}).json == "09:00:00+02:00"
+        refused = problem(post(server.url, "/v1/call/open", {"opening": {"hour": "09:00:00"}}))
+        assert (refused["status"], "without its zone" in refused["detail"]) == (422, True)
+
+
+def test_time_of_day_that_would_lose_its_zone_is_refused_on_the_command_line():
+    with pytest.raises(ConfigError, match="opening: a time of day would arrive without its zone"):
+        parse_arguments(Door.open, ['opening={"hour": "09:00:00"}'])
 
 
 def test_a_body_arrives_whole_or_is_refused(octopii_cluster):
