@@ -11,11 +11,12 @@ import annotated_types
 import msgspec
 import pydantic
 import pytest
-from hypothesis import given, settings
+from hypothesis import find, given, settings
 from pydantic import AfterValidator, BeforeValidator, Field, PositiveInt
 
 from octopii import Replicated, TypedStateMachine, command
 from octopii.testing import command_sequences
+from octopii.testing.strategies import generate_calls
 
 IGNORED = "has constraints of pydantic, which are not checked there: use msgspec.Meta"
 
@@ -309,3 +310,44 @@ def test_command_that_encodes_such_a_call_replays_as_it_ran():
 def test_generated_calls_meet_the_constraints(commands):
     """Otherwise `check_determinism` could not encode them."""
     assert all(100 <= seats <= 104 for _, (seats, _) in map(msgspec.msgpack.decode, commands))
+
+
+@dataclass
+class Booking:
+    seats: Annotated[int, Field(ge=100, le=104)]
+    price: Annotated[Decimal, Field(ge=0)]
+
+
+@dataclass
+class Guest:
+    name: Annotated[str, Field(pattern=r"^\p{L}+$")]
+
+
+class Bookings(Replicated):
+    bookings: list[Booking]
+
+    @command
+    def book(self, booking: Booking) -> None:
+        self.bookings.append(booking)
+
+
+@pytest.mark.slow
+def test_generated_records_meet_their_bounds():
+    """Otherwise `octopii check --run` would report a command that only stores what its caller has validated."""
+    bookings = Bookings()
+    for call in generate_calls(Bookings.book, lambda _: None, count=20, seed=1):
+        bookings.apply(call)
+    assert len(bookings.bookings) > 10
+
+
+@pytest.mark.slow
+def test_sequences_have_a_record_even_if_no_value_is_found_for_its_bounds():
+    """Python's `re` does not know this pattern."""
+    assert find(command_sequences(taking(Guest).owner), bool, settings=settings(database=None, derandomize=True))
+
+
+@pytest.mark.slow
+def test_trial_makes_no_call_if_no_value_is_found_for_the_bounds():
+    """It would report the failures as a mistake of the command."""
+    with pytest.raises(TypeError, match="no strategy for value"):
+        generate_calls(taking(Guest), lambda _: None, count=3, seed=1)

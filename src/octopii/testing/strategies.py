@@ -28,9 +28,10 @@ from octopii.state_machine import StateMachine
 from octopii.typed import Method, TypedStateMachine
 from octopii.typed.calls.arguments import resolve_signature
 from octopii.typed.encoding.codec import Codec
+from octopii.typed.encoding.constraints import has_bounds
 from octopii.typed.encoding.hints import Conversion, annotate, type_nodes
 from octopii.typed.encoding.pydantic_fields import field_hint
-from octopii.typed.encoding.pydantic_models import Model, by_field_name
+from octopii.typed.encoding.pydantic_models import Model, by_field_name, is_model, is_pydantic_dataclass
 from octopii.typed.encoding.records import Record
 from octopii.typed.encoding.stored_types import StoredType, Translator
 
@@ -128,7 +129,7 @@ def command_sequences(
     if not commands:
         raise TypeError(f"{state_machine.__name__} has no commands")
     values = dict(values or {})
-    calls = [_calls(method, values, lambda _: None) for method in commands]
+    calls = [_calls(method, values, lambda _: None, needs_bounds=False) for method in commands]
     known = {name for method in commands for name in method.parameters}
     unknown = values.keys() - known - {f"{method.name}.{name}" for method in commands for name in method.parameters}
     if unknown:
@@ -151,7 +152,7 @@ def generate_calls(method: Method[..., Any], prefer: Preference, *, count: int, 
 
     @hypothesis.seed(seed)
     @settings
-    @hypothesis.given(_calls(method, {}, prefer))
+    @hypothesis.given(_calls(method, {}, prefer, needs_bounds=True))
     def collect(call: bytes) -> None:
         calls.append(call)
 
@@ -160,8 +161,9 @@ def generate_calls(method: Method[..., Any], prefer: Preference, *, count: int, 
 
 
 def _calls(
-    method: Method[..., Any], values: "Mapping[str, SearchStrategy[Any]]", prefer: Preference
+    method: Method[..., Any], values: "Mapping[str, SearchStrategy[Any]]", prefer: Preference, *, needs_bounds: bool
 ) -> "SearchStrategy[bytes]":
+    """Unless it `needs_bounds`, a record breaks its bounds of pydantic if no value is found that meets them."""
     from hypothesis import strategies as st
 
     arguments = {}
@@ -171,7 +173,14 @@ def _calls(
         try:
             if given is None and check is not None:
                 given = _arguments(field_hint(constrained, (), {}), prefer).filter(partial(_passes, check))
-            arguments[name] = _arguments(hint, prefer) if given is None else given
+            if given is None:
+                try:
+                    given = _arguments(hint, prefer)
+                except Exception:  # pydantic may be missing, or refuse a pattern with an error of its own
+                    if needs_bounds:
+                        raise
+                    given = _arguments(hint, prefer, _ExampleTranslator)
+            arguments[name] = given
         except (TypeError, re.error) as error:  # pydantic knows patterns that `re` does not
             raise TypeError(f"{method.name}(): no strategy for {name}, pass one in `values`: {error}") from None
     return st.fixed_dictionaries(arguments).map(lambda chosen: method.encode(**chosen))
@@ -206,11 +215,23 @@ class _ExampleTranslator(Translator):
         return super()._deque(array, constraints)._replace(hint=annotate(array.hint, constraints))
 
 
-def _arguments(hint: Any, prefer: Preference) -> "SearchStrategy[Any]":
+class _BoundedTranslator(_ExampleTranslator):
+    """Its examples also meet the bounds of pydantic in plain records, so that a command can store them."""
+
+    def _new_record(self, cls: Any, arguments: tuple[Any, ...]) -> Record | None:
+        record = super()._new_record(cls, arguments)
+        if record is not None and not is_model(cls) and not is_pydantic_dataclass(cls):
+            for name, hint in record.hints.items():
+                if has_bounds(hint):
+                    record.hints[name], record.needs_stand_in = field_hint(hint, (), {}), True
+        return record
+
+
+def _arguments(hint: Any, prefer: Preference, kind: type[Translator] = _BoundedTranslator) -> "SearchStrategy[Any]":
     """Return a strategy for a parameter. Raises `TypeError` if it finds no value that the validators accept."""
     import hypothesis
 
-    translator = _ExampleTranslator(sorts_sets=False)
+    translator = kind(sorts_sets=False)
     stored = translator.translate(hint)
     if stored.dump is None and Record not in translator.classes(hint):
         return _values_of(msgspec.inspect.type_info(hint), prefer)

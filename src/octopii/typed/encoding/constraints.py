@@ -43,7 +43,7 @@ _META_CONSTRAINTS: Final = (*_SUBSTITUTES, "tz")
 
 def has_unenforced_constraints(hint: Any) -> bool:
     """Whether a hint has constraints of pydantic outside any record, and no `Meta` takes their place."""
-    return _has_bounds(hint) or _has_uncheckable_constraints(hint)
+    return has_bounds(hint) or _has_uncheckable_constraints(hint)
 
 
 def _has_uncheckable_constraints(hint: Any) -> bool:
@@ -63,11 +63,11 @@ def _is_replaced(name: str, metas: list[Meta]) -> bool:
     return any(getattr(meta, option) is not None for meta in metas for option in options)
 
 
-def _has_bounds(hint: Any) -> bool:
+def has_bounds(hint: Any) -> bool:
     """Whether a hint has bounds of pydantic outside any record, without a `Meta` beside them."""
     _, arguments, metadata = split_hint(hint)
     is_own = bool(find_constraints(metadata)) and not any(isinstance(each, Meta) for each in metadata)
-    return is_own or any(map(_has_bounds, arguments))
+    return is_own or any(map(has_bounds, arguments))
 
 
 def warn_of_ignored(where: str) -> None:
@@ -132,7 +132,7 @@ def constraint_check(hint: Any, codec: Codec, where: str) -> Callable[[Any], str
     """Return a function that says which bound a value breaks, or returns "". None if there is nothing to check."""
     if _has_uncheckable_constraints(hint):
         warn_of_ignored(where)
-    if not _has_bounds(hint):
+    if not has_bounds(hint):
         return None
     if any(is_model(cls) or record_from_class(cls, arguments) for cls, arguments, _ in _find_records(codec)):
         warn_of_ignored(where)  # pydantic would validate the records again, and could refuse valid ones
