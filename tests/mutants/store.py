@@ -160,7 +160,7 @@ def ignore_fences(_right: Function) -> Function:
 
 def forget_idempotency_keys(_right: Function) -> Function:
     """A write that has run leaves no record of its key."""
-    return lambda *_arguments: None
+    return lambda *_arguments, **_keywords: None
 
 
 LEASES = "octopii.replica.cluster.leases:LeaseTimers."
