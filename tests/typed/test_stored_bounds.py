@@ -485,3 +485,16 @@ def test_rows_of_the_failed_command_are_rolled_back():
     with pytest.raises(TypeError, match=BROKEN):
         stock.sell(7)
     assert (stock.left, stock.db.execute("SELECT count FROM sales").fetchall()) == (6, [(4,)])
+
+
+def test_bounds_of_annotated_types_need_pydantic(monkeypatch):
+    """Otherwise the packages of a host would decide whether a command fails."""
+
+    class Stock(Replicated):
+        count: Annotated[int, annotated_types.Ge(0)] = 0
+
+    monkeypatch.setitem(sys.modules, "pydantic", None)
+    with pytest.raises(TypeError, match=r"Stock\.count has bounds .*: install pydantic, or use msgspec\.Meta"):
+        Stock()
+    monkeypatch.undo()
+    assert Stock().count == 0

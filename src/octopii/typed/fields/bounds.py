@@ -165,7 +165,7 @@ class StateBounds:
             limits = [bounds for _, bounds in options if bounds]
             if not limits:
                 continue
-            if check := bounds_check(options):
+            if check := bounds_check(options, where):
                 members[cls] = self._new_part(cls)
                 members[cls].bound = Bound(_error(where, limits), check)
             else:
