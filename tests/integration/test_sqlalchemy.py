@@ -2,6 +2,7 @@
 
 import os
 import re
+import sqlite3
 import subprocess
 import sys
 import threading
@@ -10,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from sqlalchemy import Column, ForeignKey, String, create_engine, func, insert, select, text
+from sqlalchemy import Column, ForeignKey, String, create_engine, event, func, insert, select, text
 from sqlalchemy.engine import Engine
 from sqlalchemy.exc import OperationalError
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, relationship
@@ -86,6 +87,10 @@ def upgrade():
     with op.batch_alter_table("user") as batch:
         batch.add_column(sqlalchemy.Column("extra{number}", sqlalchemy.Integer))
         batch.alter_column("name", type_=sqlalchemy.String(60 + {number}))
+
+def downgrade():
+    with op.batch_alter_table("user") as batch:
+        batch.drop_column("extra{number}")
 """
 
 
@@ -99,6 +104,21 @@ def run_suite(directory: Path, url: str) -> set[str]:
     (directory / "output.txt").write_text(found.stdout + found.stderr)
     # Names of classes end with the driver and its version.
     return {re.sub(r"_sqlite\+.*?::", "::", name) for name in re.findall(r"^PASSED (.+)$", found.stdout, re.MULTILINE)}
+
+
+def configure_alembic(engine, directory, environment):
+    """Return the configuration of ten batch migrations."""
+    from alembic.config import Config
+
+    (directory / "versions").mkdir()
+    (directory / "env.py").write_text(environment)
+    for number in range(10):
+        revision = ALEMBIC_REVISION.format(number=number, previous=f"r{number - 1}" if number else None)
+        (directory / "versions" / f"r{number}.py").write_text(revision)
+    config = Config()
+    config.set_main_option("script_location", str(directory))
+    config.set_main_option("sqlalchemy.url", engine.url.render_as_string().replace("%", "%%"))
+    return config
 
 
 class Base(DeclarativeBase):
@@ -126,11 +146,8 @@ class Order(Base):
 
 
 @pytest.fixture
-def engine(octopii_cluster: StartCluster, request: pytest.FixtureRequest, warnings_reach_the_log) -> Iterator[Engine]:
-    """An engine for a cluster with the tables. The parameter is the scheme of its URL.
-
-    The tables have an ON DELETE action while foreign keys are off, which causes a warning.
-    """
+def engine(octopii_cluster: StartCluster, request: pytest.FixtureRequest) -> Iterator[Engine]:
+    """An engine for a cluster with the tables, and without foreign keys. The parameter is the scheme of its URL."""
     addresses = octopii_cluster(SqliteStateMachine).addresses.values()
     engine = create_engine(f"{request.param}:///{','.join(addresses)}?timeout=30")
     Base.metadata.create_all(engine)
@@ -191,16 +208,8 @@ def test_a_migration_of_alembic(engine: Engine) -> None:
 def test_alembic_beside_a_writer(engine: Engine, tmp_path: Path) -> None:
     """Ten migrations each copy a table into which a program inserts. Neither of them fails, and no row is lost."""
     from alembic import command
-    from alembic.config import Config
 
-    (tmp_path / "versions").mkdir()
-    (tmp_path / "env.py").write_text(ALEMBIC_ENVIRONMENT)
-    for number in range(10):
-        revision = ALEMBIC_REVISION.format(number=number, previous=f"r{number - 1}" if number else None)
-        (tmp_path / "versions" / f"r{number}.py").write_text(revision)
-    config = Config()
-    config.set_main_option("script_location", str(tmp_path))
-    config.set_main_option("sqlalchemy.url", engine.url.render_as_string().replace("%", "%%"))
+    config = configure_alembic(engine, tmp_path, ALEMBIC_ENVIRONMENT)
     names: list[str] = []
     has_written, is_over = threading.Event(), threading.Event()
 
@@ -224,6 +233,43 @@ def test_alembic_beside_a_writer(engine: Engine, tmp_path: Path) -> None:
     with engine.connect() as connection:
         assert connection.scalar(text("SELECT version_num FROM alembic_version")) == "r9"
         assert connection.scalars(text("SELECT name FROM user WHERE extra9 IS NULL ORDER BY id")).all() == names
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("engine", ["octopii"], indirect=True)
+def test_alembic_goes_up_and_down_without_a_choice_of_foreign_keys(engine, tmp_path):
+    """The way down deletes from its table of versions. The child row stays."""
+    from alembic import command
+
+    with Session(engine) as session, session.begin():
+        session.add(User(name="ann", orders=[Order(item="pear")]))
+    config = configure_alembic(engine, tmp_path, ALEMBIC_ENVIRONMENT)
+    command.upgrade(config, "+1")
+    command.downgrade(config, "base")
+    with engine.connect() as connection:
+        assert connection.scalars(select(Order.item)).all() == ["pear"]
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("engine", ["octopii", "sqlite+octopii"], indirect=True)
+def test_the_pragma_of_the_manual_keeps_child_rows_beside_a_hook_on_all_engines(engine, tmp_path):
+    from alembic import command
+
+    def turn_on(connection, _record):
+        if isinstance(connection, sqlite3.Connection):
+            connection.execute("PRAGMA foreign_keys=ON")
+
+    with Session(engine) as session, session.begin():
+        session.add(User(name="ann", orders=[Order(item="pear")]))
+    step = 'connection.exec_driver_sql("PRAGMA foreign_keys=OFF"); connection.commit(); context.configure'
+    config = configure_alembic(engine, tmp_path, ALEMBIC_ENVIRONMENT.replace("context.configure", step))
+    event.listen(Engine, "connect", turn_on)
+    try:
+        command.upgrade(config, "+1")
+    finally:
+        event.remove(Engine, "connect", turn_on)
+    with engine.connect() as connection:
+        assert connection.execute(text('SELECT extra0, item FROM user, "order"')).all() == [(None, "pear")]
 
 
 @pytest.mark.integration

@@ -91,13 +91,64 @@ def test_hook_for_sqlite_turns_foreign_keys_on(run, is_async, caplog):
     assert "foreign_keys" not in caplog.text
 
 
-@pytest.mark.parametrize(("scheme", "is_async"), [("octopii", False), ("octopii", True), ("sqlite+octopii", False)])
-def test_other_urls_skip_the_hook_and_warn_once(run, scheme, is_async, monkeypatch):
-    """A hook that has never run could fail."""
-    monkeypatch.setattr("octopii.sql.client.foreign_keys.CHECK_SECONDS", 0.0)
-    with pytest.warns(RuntimeWarning, match="'note' has an ON DELETE action.*foreign_keys=true") as caught:
-        assert run(delete_with_hook, scheme + "://{}", is_async=is_async) == (1, 1)
-    assert len(caught) == 1
+def add_usual_hook(engine):
+    @event.listens_for(engine, "connect")
+    def turn_on(connection, _record):
+        if isinstance(connection, sqlite3.Connection):
+            connection.execute("PRAGMA foreign_keys=ON")
+
+    return engine
+
+
+@pytest.mark.parametrize(
+    ("url", "is_async"),
+    [
+        ("octopii://{}", False),
+        ("octopii://{}", True),
+        ("octopii://{}?autocommit=false", False),
+        ("sqlite+octopii://{}", False),
+        (LIKE_SQLITE, False),
+        (LIKE_SQLITE, True),
+    ],
+)
+def test_the_usual_hook_turns_foreign_keys_on_with_every_url(run, url, is_async):
+    assert run(lambda engine: delete_user(add_usual_hook(engine)), url, is_async=is_async) == 0
+
+
+def test_hook_that_asks_for_the_backend_works_with_optimistic_transactions(run):
+    assert run(delete_with_hook, "sqlite+octopii://{}") == (0, 0)
+
+
+@both_kinds
+def test_delete_raises_each_time_if_a_hook_has_skipped_the_url(run, is_async):
+    """The error names both answers, and nothing is deleted."""
+
+    def program(engine):
+        for _ in range(2):
+            with pytest.raises(exc.ProgrammingError, match=r"'note'.*foreign_keys=true.*foreign_keys=false"):
+                delete_with_hook(engine)
+        with engine.connect() as connection:
+            return connection.scalar(COUNT)
+
+    assert run(program, "octopii://{}", is_async=is_async) == 1
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        'delete from "USER" where id = 1',
+        "/* all */ DELETE FROM main . [user]",
+        "WITH old AS (SELECT 'delete') DELETE FROM user RETURNING id",
+    ],
+)
+def test_each_spelling_of_a_delete_has_to_choose(run, statement):
+    def program(engine):
+        with engine.begin() as connection:
+            connection.exec_driver_sql("DELETE FROM note WHERE 0")
+            with pytest.raises(exc.ProgrammingError, match="ON DELETE action"):
+                connection.exec_driver_sql(statement)
+
+    run(program, "octopii://{}")
 
 
 @pytest.mark.parametrize(
@@ -106,22 +157,74 @@ def test_other_urls_skip_the_hook_and_warn_once(run, scheme, is_async, monkeypat
         ("?foreign_keys=true", [], 0),
         ("?foreign_keys=false", [], 1),
         ("", ["PRAGMA foreign_keys=OFF"], 1),
+        ("", ["BEGIN", "PRAGMA foreign_keys=ON"], 0),
         ("", ["DROP TABLE note", "CREATE TABLE note (user REFERENCES user)"], 0),
     ],
 )
-@pytest.mark.usefixtures("warnings_reach_the_log")
-def test_warning_ends_with_a_choice_or_without_an_action(run, option, before, notes, caplog):
-    """It would be in the log here, because warnings are errors."""
+def test_delete_runs_after_a_choice_or_without_an_action(run, option, before, notes):
     assert run(lambda engine: delete_user(engine, *before), "octopii://{}" + option) == notes
-    assert "ON DELETE" not in caplog.text
 
 
-@pytest.mark.parametrize("url", [LIKE_SQLITE, "octopii://{}"])
-@pytest.mark.usefixtures("warnings_reach_the_log")
-def test_program_without_a_hook_keeps_working_if_warnings_are_errors(run, url, caplog):
-    """The warning is in the log then."""
+def test_delete_from_a_table_that_nothing_refers_to_needs_no_choice(run):
+    """Alembic deletes from its table of versions."""
+
+    def program(engine):
+        with engine.begin() as connection:
+            return connection.exec_driver_sql("DELETE FROM note").rowcount
+
+    assert run(program, "octopii://{}") == 1
+
+
+def test_unfinished_delete_gets_the_error_of_sqlite(run):
+    with pytest.raises(exc.OperationalError, match="incomplete input"):
+        run(lambda engine: delete_user(engine, "DELETE FROM"), "octopii://{}")
+
+
+def test_pragma_of_one_connection_does_not_choose_for_another(run):
+    def program(engine):
+        with engine.connect() as other:
+            other.exec_driver_sql("PRAGMA foreign_keys=ON")
+            with pytest.raises(exc.ProgrammingError, match="ON DELETE action"):
+                delete_user(engine)
+
+    run(program, "octopii://{}")
+
+
+def test_delete_notices_an_action_that_a_migration_has_added(run, monkeypatch):
+    monkeypatch.setattr("octopii.sql.client.foreign_keys.CHECK_SECONDS", 0.0)
+
+    def program(engine):
+        with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
+            connection.exec_driver_sql("DROP TABLE note")
+            connection.exec_driver_sql("DELETE FROM user")
+            connection.exec_driver_sql("CREATE TABLE note (user REFERENCES user ON DELETE SET NULL)")
+            with pytest.raises(exc.ProgrammingError, match="ON DELETE action"):
+                connection.exec_driver_sql("DELETE FROM user")
+
+    run(program, "octopii://{}")
+
+
+@pytest.mark.parametrize("url", [LIKE_SQLITE, "sqlite+octopii://{}"])
+def test_program_without_a_hook_has_no_foreign_keys_as_on_a_file(run, url):
+    """Any hook would have recognised these URLs."""
     assert run(delete_user, url) == 1
-    assert "ON DELETE action" in caplog.text
+
+
+@pytest.mark.parametrize("url", ["octopii://{}", "sqlite+octopii://{}"])
+def test_late_pragma_is_not_ignored_with_the_other_urls(run, url):
+    """A migration that took foreign keys for off would delete rows."""
+    before = "UPDATE user SET id = 1", "PRAGMA foreign_keys=OFF"
+    with pytest.raises(exc.OperationalError, match="commit it first"):
+        run(lambda engine: delete_user(add_usual_hook(engine), *before), url)
+
+
+@pytest.mark.parametrize(("url", "seconds"), [("octopii://{}", 2), ("sqlite+octopii://{}", 2), (LIKE_SQLITE, 10)])
+def test_only_the_url_for_existing_software_raises_a_short_timeout(run, url, seconds):
+    def program(engine):
+        with engine.connect() as connection:
+            return connection.connection._runner.channel.timeout
+
+    assert run(program, url, connect_args={"timeout": 2}) == seconds
 
 
 @pytest.mark.slow_variants
@@ -273,12 +376,7 @@ def test_the_usual_hook_turns_foreign_keys_on_under_each_url_that_is_taught(run,
     """A note without a user is refused, as it is in a file."""
 
     def program(engine):
-        @event.listens_for(engine, "connect")
-        def turn_on(connection, _record):
-            if isinstance(connection, sqlite3.Connection):
-                connection.execute("PRAGMA foreign_keys=ON")
-
-        with engine.begin() as connection:
+        with add_usual_hook(engine).begin() as connection:
             connection.exec_driver_sql("INSERT INTO note VALUES (7)")
 
     urls = re.findall(r'[\w+]*octopii://[^`"]*', (ROOT / page).read_text(encoding="utf-8"))

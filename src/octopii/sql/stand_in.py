@@ -20,7 +20,6 @@ class StandIn:
     def __init__(self, proxied: Any, driver: ConnectionBase) -> None:
         """`proxied` is `driver` itself, or its adapter for asyncio."""
         vars(self).update(proxied=proxied, driver_connection=driver)
-        driver._runner.state.callers.is_stand_in = True
 
     @property  # type: ignore[misc]
     def __class__(self) -> type:
