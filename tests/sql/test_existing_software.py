@@ -11,7 +11,7 @@ from contextlib import closing, suppress
 from urllib.parse import urlparse
 
 import pytest
-from sqlalchemy import StaticPool, create_engine, event, exc, text
+from sqlalchemy import StaticPool, create_engine, event, exc, select, table, text
 from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import Session
 from sqlalchemy.util import greenlet_spawn
@@ -261,6 +261,19 @@ def test_pragma_counts_after_the_reads_of_a_serializable_transaction(run):
     """On a file, they begin no transaction."""
     before = "SELECT * FROM user", "PRAGMA foreign_keys=ON"
     assert run(lambda engine: delete_user(engine, *before), isolation_level="SERIALIZABLE") == 0
+
+
+def test_pragma_counts_after_a_read_for_update(run):
+    """On a file, that read begins no transaction. Ignoring the pragma would let a migration delete rows."""
+
+    def program(engine):
+        with engine.begin() as connection:
+            connection.execute(select(1).select_from(table("user")).with_for_update()).all()
+            connection.exec_driver_sql("PRAGMA foreign_keys=OFF")
+            connection.exec_driver_sql("DROP TABLE user")
+            return connection.scalar(text("SELECT count(*) FROM note"))
+
+    assert run(program, LIKE_SQLITE + "&foreign_keys=true") == 1
 
 
 @both_kinds
