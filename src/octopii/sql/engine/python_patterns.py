@@ -1,4 +1,4 @@
-r"""`django_regexp(text, lookup, pattern)`: the result of Python's `re.search`, for Django's `__regex` and `__iregex`.
+r"""`django_regexp(text, lookup, pattern)`: the result of Python's `re.search`, for Django and SQLAlchemy.
 
 Python's own engine backtracks, and its releases differ in their version of Unicode. So the pattern is rewritten for
 RE2. A pattern with syntax that cannot be rewritten is an error in cluster version 4. From version 5 on, `REGEXP` gets
