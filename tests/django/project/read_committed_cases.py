@@ -259,10 +259,23 @@ class Settings(WithOneOrder):
                 orders.get()
                 assert holds_turn()
 
-    def test_the_default_ignores_select_for_update(self):
-        """As on SQLite, it needs no transaction."""
+    def test_the_default_refuses_select_for_update_outside_of_a_transaction(self):
+        """It would protect nothing."""
         with options():
-            assert locked(nowait=True).get().id == 1
+            self.assertRaisesMessage(transaction.TransactionManagementError, "outside of a transaction", locked().get)
+
+    def test_the_default_accepts_each_lock_in_a_block(self):
+        for name, statement in LOCKS.items():
+            with self.subTest(name), options(), transaction.atomic():
+                statement()
+                assert holds_turn()
+
+    def test_the_default_takes_the_turn_for_select_for_update_without_autocommit(self):
+        """Django sends no BEGIN there, and takes the read for a part of a transaction."""
+        with options():
+            transaction.set_autocommit(False)
+            locked().get()
+            assert holds_turn()
 
     def test_an_immediate_block_takes_the_turn(self):
         """`transaction_mode` wins over the level."""
