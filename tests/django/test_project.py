@@ -158,7 +158,7 @@ def test_read_committed_passes_its_cases(project, octopii_cluster):
     project.run(MIGRATE)
     project.run(f"{MIGRATE} shop --database=second")
     run = "import unittest; unittest.main('read_committed_cases', argv=['cases'])"
-    assert "Ran 24 tests" in project.run(f'python manage.py shell -c "{run}"')
+    assert "Ran 26 tests" in project.run(f'python manage.py shell -c "{run}"')
 
 
 def test_tests_do_not_reach_the_cluster(project, octopii_cluster):
@@ -236,11 +236,27 @@ def test_more_ids_than_parameters_work_as_the_manual_says(project, octopii_clust
 
 @pytest.mark.parametrize(("setting", "count"), [("HOST='127.0.0.1'", 1), ("PORT=1", 1), ("", 0)])
 def test_host_and_port_cause_one_warning(project, setting, count):
-    """The backend ignores them, and a later connection does not repeat the warning."""
+    """Beside `NAME`, the backend ignores them, and a later connection does not repeat the warning."""
     project.use(free_addresses(1)[0], f"DATABASES['default'].update({setting})\n")
     code = "from django.db import connection; connection.connect(); connection.close(); connection.connect()"
     output = project.run(f'python manage.py shell -c "{code}"')
     assert output.count('RuntimeWarning: HOST and PORT of DATABASES["default"] are ignored') == count
+
+
+@pytest.mark.parametrize(
+    ("setting", "command"),
+    [
+        ("HOST='127.0.0.1'", MIGRATE),
+        ("PORT=1", MIGRATE),
+        ("HOST='127.0.0.1'", "python manage.py shell -c 'from django.db import connection; connection.cluster'"),
+        ("HOST='127.0.0.1'", "python manage.py dbshell -- 'CREATE TABLE wrong (n)'"),
+        ("HOST='127.0.0.1'", WORKER),
+    ],
+)
+def test_host_or_port_without_name_does_not_reach_the_cluster_of_the_environment(project, setting, command):
+    project.use("", f"DATABASES['default'].update({setting})\n")
+    project.environment["OCTOPII_CLUSTER"] = free_addresses(1)[0]
+    assert "has HOST or PORT, which the backend does not use, but no NAME" in project.run(command, code=1)
 
 
 def test_host_is_logged_if_warnings_are_errors(project):

@@ -25,6 +25,11 @@ _clients: Final[dict[str, BlockingClient]] = {}
 
 def find_client(settings: Mapping[str, Any]) -> BlockingClient:
     """Return the client that all threads share, so that Django's connection for each request costs no handshake."""
+    if not settings["NAME"] and (settings.get("HOST") or settings.get("PORT")):
+        raise ImproperlyConfigured(  # the environment may name another cluster
+            "a database in DATABASES has HOST or PORT, which the backend does not use, but no NAME: remove them, and "
+            'put "host:port" in NAME, or leave NAME empty to use OCTOPII_CLUSTER'
+        )
     key = _key(settings)
     if key not in _clients:
         try:  # if two threads come here, one client is dropped before it has connected
