@@ -36,13 +36,23 @@ EXCEPTIONS = {
 }
 """docs/testing.md lists them."""
 
+NEED_ROW_LOCKS = [
+    # A writer waits for the turn, also if it wants another row, or has `nowait` or `skip_locked`.
+    "get_or_create.tests.UpdateOrCreateTransactionTests.test_creation_in_transaction",
+    "select_for_update.tests.SelectForUpdateTests.test_nowait_raises_error_on_block",
+    "select_for_update.tests.SelectForUpdateTests.test_raw_lock_not_available",
+    "select_for_update.tests.SelectForUpdateTests.test_skip_locked_skips_locked_rows",
+    "select_for_update.tests.SelectForUpdateTests.test_for_update_after_from",  # looks for the syntax
+]
+"""Of the tests that Django skips on SQLite, because it has no `select_for_update()`. docs/testing.md counts them."""
 
-def passing(tests, engine, left_out):
+
+def passing(tests, engine, left_out, apps=APPS):
     """Return the names of the tests that pass on a backend. Their output is in a file beside them."""
     results, settings = tests / f"{engine}.jsonl", Path(__file__).with_name("suite_settings.py")
     (tests / settings.name).write_bytes(settings.read_bytes())
     variables = {"SUITE_ENGINE": engine, "SUITE_RESULTS": str(results), "SUITE_LEFT_OUT": json.dumps(left_out)}
-    command = [sys.executable, "runtests.py", f"--settings={settings.stem}", "--parallel=1", "--noinput", *APPS.split()]
+    command = [sys.executable, "runtests.py", f"--settings={settings.stem}", "--parallel=1", "--noinput", *apps.split()]
     with (tests / f"{engine}.log").open("wb") as log:
         subprocess.run(command, cwd=tests, env=os.environ | variables, stdout=log, stderr=log, check=False)
     return read_outcomes(results)[0]
@@ -57,3 +67,10 @@ def test_what_passes_on_sqlite_passes_on_octopii(tmp_path):
     assert len(expected) > 4_000
     assert missing - EXCEPTIONS == set()
     assert len(missing) <= (1 - MIN_SHARE) * len(expected)
+
+
+def test_select_for_update_passes_the_tests_that_need_no_row_locks(tmp_path):
+    tests = download("django", tmp_path) / "tests"
+    passed = passing(tests, "octopii.django.db", NEED_ROW_LOCKS, "select_for_update get_or_create filtered_relation")
+    assert read_outcomes(tests / "octopii.django.db.jsonl")[1] == {}
+    assert "select_for_update.tests.SelectForUpdateTests.test_for_update_requires_transaction" in passed
