@@ -423,3 +423,36 @@ def test_an_initial_value_that_differs_is_named(check, declaration, body, code, 
     found, lines = check(f"{source}    @command\n    def go(self): {body}", "--run")
     assert (found, len(lines)) == (code, 2)
     assert lines[0].startswith(f"{kind}: the initial value of App.key differs")
+
+
+MIGRATING = """
+import enum
+from octopii import Replicated, migrates
+{enum}
+class App(Replicated):
+    snapshot_version = 2
+    orders: list[{item}]
+
+    @migrates(from_version=1, {options})
+    def convert(self, state):
+        return state
+"""
+STATUS = "Status = enum.Enum('Status', ['PAID'])"
+
+
+@pytest.mark.parametrize("item", ["Status", "int"], ids=["stored", "no longer stored"])
+def test_a_migration_that_may_get_an_enum_has_a_warning_with_both_choices(check, item):
+    code, lines = check(MIGRATING.format(enum=STATUS, item=item, options=""))
+    assert code == 0
+    assert "App.convert() if the old state has an enum: add enums=[Status] to its @migrates" in lines[0]
+    assert 'enums="names"' in lines[0]
+
+
+@pytest.mark.parametrize(
+    ("enum", "options"), [(STATUS, "enums=[Status]"), (STATUS, "enums='names'"), (STATUS, "enums=[]"), ("", "")]
+)
+def test_a_migration_that_has_chosen_or_has_no_enum_has_no_warning(check, enum, options):
+    assert check(MIGRATING.format(enum=enum, item="int", options=options)) == (
+        0,
+        ["checked_app:App: no problems found"],
+    )

@@ -319,6 +319,40 @@ def test_its_node_never_returns_to_an_older_snapshot(tmp_path, monkeypatch):
         pass
 
 
+ORDERS = """
+from enum import StrEnum
+from octopii import Replicated, migrates, query
+
+Status = StrEnum("Status", ["OPEN", "PAID"])
+
+class Shop(Replicated):
+    orders: list[Status] = list(Status)
+
+    @query
+    def count(self) -> int:
+        return len(self.orders)
+"""
+KEEP_PAID = """
+    snapshot_version = 2
+
+    @migrates(from_version=1, {})
+    def keep_paid(self, state):
+        return dict(orders=[each for each in state["orders"] if each is Status.PAID])
+"""
+
+
+def test_a_migration_of_an_enum_waits_for_its_choice(tmp_path):
+    source = tmp_path / "shop.py"
+    source.write_text(ORDERS)
+    with contextlib.closing(Dev(tmp_path, "--state-machine=shop:Shop", has_terminal=True)) as dev:
+        assert call(dev, tmp_path, "Shop.count").stdout == b"2\n"
+        source.write_text(ORDERS + KEEP_PAID.format(""))
+        dev.expect("add enums=[Status] to its @migrates")
+        dev.expect("the code does not fit the stored data")
+        source.write_text(ORDERS + KEEP_PAID.format("enums=[Status]"))
+        assert call(dev, tmp_path, "Shop.count").stdout == b"1\n"
+
+
 def test_a_slow_start_is_not_blamed_on_the_code(tmp_path, monkeypatch, capsys):
     """The host may be busy, and the data is as it should be."""
     monkeypatch.setattr(session, "Service", lambda *_: Mock(has_ended=False))

@@ -25,7 +25,7 @@ from pickle import dumps, loads
 class App(TypedStateMachine, transactional=False):
     snapshot_version = 2
     orders: list[str]
-    @migrates(from_version=1)
+    @migrates(from_version=1, enums="names")
     def keep(self, state):
         print("run")
         return dict(orders=[x for x in state["orders"] if {}])
@@ -182,7 +182,7 @@ class Order(NamedTuple):
 class App(TypedStateMachine, transactional=False):
     snapshot_version = 2
     x: dict[Status, list[tuple[str, Order]]]
-    keep = migrates(from_version=1)(lambda self, state: state)
+    keep = migrates(from_version=1, enums="names")(lambda self, state: state)
     def given(self): return dict(x={})
 """
 

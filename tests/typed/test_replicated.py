@@ -597,7 +597,7 @@ def test_migration_gets_the_names_of_enum_members_and_may_store_a_zone():
         snapshot_version = 2
         paid: dict[str, datetime]
 
-        @migrates(from_version=1)
+        @migrates(from_version=1, enums="names")
         def add_dates(self, state):
             return {"paid": {name.lower(): datetime(2027, 3, 1, tzinfo=BERLIN) for name in state["statuses"]}}
 

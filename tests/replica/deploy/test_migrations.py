@@ -1,4 +1,4 @@
-"""A deploy stops before the switch if a mistaken comparison of an enum decides its migration."""
+"""A deploy stops if its migration does not say how it gets enums, or if a mistaken comparison of names decides it."""
 
 import enum
 import random
@@ -30,11 +30,11 @@ class Shop(TypedStateMachine, transactional=True):
 
 
 @cache
-def keeping(wanted, base=Shop):
+def keeping(wanted, base=Shop, enums="names"):
     class Shop(base):
         snapshot_version = 2
 
-        @migrates(from_version=1)
+        @migrates(from_version=1, enums=enums)
         def keep(self, state):
             return state | {"statuses": [each for each in state["statuses"] if each == wanted]}
 
@@ -57,6 +57,17 @@ def shop(members=3, rolling_deploys=True):
 
 def stored(cluster):
     return [node.applier.state_machine.statuses for node in cluster.nodes.values()]
+
+
+@pytest.mark.slow_variants
+@pytest.mark.parametrize(("members", "rolling_deploys"), [(1, True), (3, True), (1, False)])
+@pytest.mark.parametrize(("wanted", "enums"), [(Status.PAID, (Status,)), ("PAID", "names")])
+def test_a_deploy_stops_until_the_migration_has_chosen(members, rolling_deploys, wanted, enums):
+    cluster = shop(members, rolling_deploys)
+    assert roll(cluster, "b", keeping(wanted, enums=None)) == members
+    assert 'add enums=[Status] to its @migrates to get members, or enums="names"' in halted(cluster)[members]
+    assert not roll(cluster, "c", keeping(wanted, enums=enums))
+    assert stored(cluster) == [[Status.PAID]] * members
 
 
 @pytest.mark.slow_variants
@@ -109,7 +120,7 @@ def test_a_late_member_gets_past_an_own_snapshot_that_the_mistake_decides():
     assert stored(cluster) == [[]] * 5
 
 
-def test_a_deploy_without_a_switch_only_warns(caplog):
+def test_a_deploy_without_a_switch_only_warns_of_a_mistaken_name(caplog):
     """Its node cannot know whether it has served with the migrated state before."""
     assert not roll(shop(1, rolling_deploys=False), "b", Mistaken)
     assert "write 'PAID' instead of" in caplog.text
@@ -150,7 +161,7 @@ class SeeingLedger(Ledger):
     snapshot_version = 2
     seen: str = ""
 
-    @migrates(from_version=1)
+    @migrates(from_version=1, enums=[Status, Right])
     def see(self, state):
         return state | {"seen": repr(state)}
 

@@ -14,6 +14,9 @@ from contextvars import ContextVar
 from types import NoneType
 from typing import Any
 
+from octopii.typed.encoding.sorted_sets import SortedFrozenSet
+from octopii.typed.evolution.shapes import ShapeNode
+
 BEFORE_SWITCH = ContextVar("before_switch", default=False)
 """Whether the state is being loaded for a program that is not active yet, so that a migration may be refused."""
 
@@ -34,9 +37,9 @@ def set_within(variable: ContextVar[Any], value: object) -> Iterator[None]:
 class MemberName(str):
     """The name of an enum's member. In a union with `str`, only the class tells it from text."""
 
-    __slots__ = ("enum_values",)
-    enum_values: dict[str, Any]
-    """The values of all members by name. No attribute may be `name` or `value`: a migration may test for those."""
+    __slots__ = ("enum_type",)
+    enum_type: ShapeNode
+    """The enum with all its members. No attribute may be `name` or `value`: a migration may test for those."""
 
     __hash__ = str.__hash__
 
@@ -51,13 +54,13 @@ class MemberName(str):
         return answer if answer is NotImplemented else not answer
 
     def __deepcopy__(self, memo: object) -> str:
-        return self  # a copy of each record would otherwise copy `enum_values`
+        return self  # a copy of each record would otherwise copy `enum_type`
 
     def __getstate__(self) -> object:
         return super().__getstate__()  # the oldest protocols of pickle refuse slots without this override
 
     def _stands_for(self, other: object) -> bool:
-        if not hasattr(self, "enum_values"):  # the migration has made it, as in `type(text)(text.strip())`
+        if not hasattr(self, "enum_type"):  # the migration has made it, as in `type(text)(text.strip())`
             return False
         name = str(self)
         if isinstance(other, enum.Enum):
@@ -65,9 +68,19 @@ class MemberName(str):
                 return True
             # A renamed member keeps its text, but a number may belong to another member by now.
             other = str(other.value)
-        value = self.enum_values[name]
+        value = self.enum_type.members[name]
         # A value that is also a name is the right way to ask for that other member.
-        return type(other) is type(value) and other == value and str(value) not in self.enum_values
+        return type(other) is type(value) and other == value and str(value) not in self.enum_type.members
+
+
+class FlagNames(SortedFrozenSet):
+    """The names of a flag's members. Only the class tells it from a set of text."""
+
+    __slots__ = ("enum_type",)
+    enum_type: ShapeNode
+
+    def __deepcopy__(self, memo: object) -> SortedFrozenSet:
+        return self  # a copy would be an ordinary set
 
 
 class Mismatches:

@@ -27,7 +27,7 @@ from octopii.typed.encoding.codec import Codec
 from octopii.typed.encoding.layouts import find_layout
 from octopii.typed.encoding.pydantic_models import is_model
 from octopii.typed.encoding.sorted_sets import SortedFrozenSet, SortedSet
-from octopii.typed.evolution.member_names import MemberName
+from octopii.typed.evolution.member_names import FlagNames, MemberName
 from octopii.typed.evolution.shapes import UNSET_KEY, Shape, ShapeNode, alternatives, shape_from_type, type_text
 
 UNKNOWN: Final[Shape] = [ShapeNode("Any")]
@@ -147,11 +147,9 @@ def _plain(value: Any, shape: Shape, at: int) -> Any:
     if kind == "enum":  # `_missing_` can make members without a name, which stay values
         for name, known in node.members.items():
             if known == value:
-                member = MemberName(name)
-                member.enum_values = node.members
-                return member
+                return name_member(name, node)
     if kind == "flag":
-        return _plain_flag(value, node)
+        return plain_flag(value, node)
     return msgspec.convert(value, _FROM_TEXT[kind]) if kind in _FROM_TEXT else value
 
 
@@ -203,14 +201,24 @@ def _plain_record(value: Any, shape: Shape, node: ShapeNode) -> PlainRecord:
     return record
 
 
-def _plain_flag(value: int, node: ShapeNode) -> frozenset[str | int]:
+def name_member(name: str, node: ShapeNode) -> MemberName:
+    """Return the plain value of a member of this enum."""
+    member = MemberName(name)
+    member.enum_type = node
+    return member
+
+
+def plain_flag(value: int, node: ShapeNode) -> FlagNames:
+    """Return the plain value for the bits of this flag."""
     names: list[str | int] = []
     rest = value
     for name, bits in node.members.items():
         if value & bits == bits and rest & bits:
             names.append(name)
             rest &= ~bits
-    return SortedFrozenSet([*names, rest] if rest else names)
+    flag = FlagNames([*names, rest] if rest else names)
+    flag.enum_type = node
+    return flag
 
 
 # --- to stored values -------------------------------------------------------------------------------------------------
@@ -265,7 +273,7 @@ def _without_class(value: Any, shape: Shape, at: int) -> Any:
     if cls in (str, int, float, list, dict, tuple, PlainRecord):
         return value
     if isinstance(value, enum.Flag):
-        return _plain_flag(value.value, _stored_class(cls)[1][0])
+        return plain_flag(value.value, _stored_class(cls)[1][0])
     if isinstance(value, enum.Enum):
         return MemberName(value.name)
     if is_model(cls):  # its fields may need conversions
