@@ -151,7 +151,10 @@ def test_the_manual_s_fixture_replaces_a_cached_client(tmp_path: Path) -> None:
 
 
 REMOVES_THE_VARIABLE = """
+import os
 import pytest
+
+os.environ["OCTOPII_CLUSTER"] = os.environ["OTHER"]
 
 @pytest.fixture(autouse=True)
 def too_late(monkeypatch):
@@ -169,4 +172,4 @@ def test_the_terminal_names_the_other_cluster(tmp_path: Path, arguments: list[st
     """It does so once, even if the tests remove the variable: a client that was created at import has read it."""
     (tmp_path / "test_it.py").write_text(REMOVES_THE_VARIABLE)
     (other,) = free_addresses(1)
-    assert run_pytest(tmp_path, *arguments, OCTOPII_CLUSTER=other).count(f"another cluster, {other}") == count
+    assert run_pytest(tmp_path, *arguments, OTHER=other).count(f"another cluster, {other}") == count

@@ -1,4 +1,4 @@
-"""Clients without addresses call the cluster of `octopii_cluster`, unless the tests name another one themselves."""
+"""Clients without addresses call the cluster of `octopii_cluster`, and none calls the one that pytest has inherited."""
 
 import contextlib
 import os
@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from octopii import BlockingClient, ConfigError, sql
-from octopii.base.advice import DEV_CLUSTER, TEST_CLUSTER
+from octopii.base.advice import DEV_CLUSTER, REAL_CLUSTER, TEST_CLUSTER
 from octopii.cli.common import Cluster
 from octopii.testing.cluster import LocalCluster, ReservedAddresses
 from tests.cli.processes import invoke, octopii
@@ -160,7 +160,7 @@ KEPT = "def test_it(cluster): assert calls(OWN)"
 
 @pytest.fixture
 def run(tmp_path, monkeypatch, unused, capsys):
-    """Return a function that runs a project's tests, which have to pass. It returns the output.
+    """Return a function that runs a project's tests, which have to end with `exit_code`. It returns the output.
 
     Pytest inherits the first unused address, which the tests know as `REAL`. The second one is `OWN`.
     """
@@ -168,7 +168,7 @@ def run(tmp_path, monkeypatch, unused, capsys):
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
     monkeypatch.setenv(VARIABLE, unused[0])
 
-    def run(tests, *options, conftest="", plugin=PLUGIN, prefix=None):
+    def run(tests, *options, conftest="", plugin=PLUGIN, prefix=None, exit_code=0):
         (tmp_path / f"test_{tmp_path.name}.py").write_text(HEAD.format(*unused) + tests)
         (tmp_path / "conftest.py").write_text(HEAD.format(*unused) + conftest)
         arguments = [*OPTIONS, plugin, *options]
@@ -181,18 +181,102 @@ def run(tmp_path, monkeypatch, unused, capsys):
             ran = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)
             code = ran.returncode
             output = ran.stdout
-        assert code == 0, output
+        assert code == exit_code, output
         return output
 
     return run
 
 
-def test_the_real_cluster_keeps_its_data(run, tmp_path, monkeypatch):
-    """A test writes through a client without addresses, in a shell that names the real cluster."""
-    with LocalCluster(nodes=1, directory=tmp_path / "real") as real:
-        monkeypatch.setenv(VARIABLE, real.addresses[1])
-        run("def test_it(cluster):\n with BlockingClient() as client: client.kv.put('a', '1')")
-        assert real.client.kv.get("a") is None
+@pytest.fixture
+def real(run, tmp_path, monkeypatch):
+    """A cluster that the shell names."""
+    with LocalCluster(sql.SqliteStateMachine, nodes=1, directory=tmp_path / "real") as cluster:
+        monkeypatch.setenv(VARIABLE, cluster.addresses[1])
+        yield cluster
+
+
+def test_the_real_cluster_keeps_its_data(run, real):
+    """A test writes through a client without addresses."""
+    run("def test_it(cluster):\n with BlockingClient() as client: client.kv.put('a', '1')")
+    assert real.client.kv.get("a") is None
+
+
+AT_IMPORT = """
+import asyncio, subprocess, sys
+from octopii import BlockingWorker, Client, sql, task
+
+ADDRESSES = os.environ[VARIABLE]
+client = BlockingClient()
+
+def put(client):
+    with client:
+        client.kv.put("a", "1")
+
+async def put_async():
+    async with Client(ADDRESSES) as client:
+        await client.kv.put("a", "1")
+
+@task
+def work(): ...
+
+def run(*words):
+    command = [sys.executable, "-m", "octopii", *words, "--cluster", ADDRESSES]
+    ran = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    assert ran.returncode == 0, ran.stderr
+"""
+
+WAYS_TO_THE_REAL_CLUSTER = {
+    "client of a module": "def test_it(cluster): put(client)",
+    "copied addresses": "def test_it(cluster): put(BlockingClient(ADDRESSES))",
+    "asyncio": "def test_it(cluster): asyncio.run(put_async())",
+    "before the start": "def test_it(octopii_cluster): put(BlockingClient())",
+    "another test": "def test_first(): put(BlockingClient())\ndef test_second(cluster): ...",
+    "late fixture": "def test_it(request): request.getfixturevalue('cluster'); put(client)",
+    "cleared environment": "@mock.patch.dict(os.environ, clear=True)\ndef test_it(cluster): put(client)",
+    "session fixture": (
+        "@pytest.fixture(scope='session')\ndef seed(): put(BlockingClient())\ndef test_it(seed, cluster): ..."
+    ),
+    "sql": "def test_it(cluster): sql.connect(client, autocommit=True).execute('CREATE TABLE a (b)')",
+    "sqlalchemy": (
+        "def test_it(cluster):\n from sqlalchemy import create_engine\n"
+        " create_engine(f'sqlite+octopii://{ADDRESSES}').connect().exec_driver_sql('CREATE TABLE a (b)')"
+    ),
+    "django": (
+        "def test_it(cluster):\n from octopii.django.db.cluster import find_client\n"
+        " put(find_client({'NAME': ADDRESSES, 'OPTIONS': {}, 'TEST': {}}))"
+    ),
+    "worker": "def test_it(cluster):\n with BlockingWorker(client, work): ...",
+    "command": "def test_it(cluster): run('kv', 'put', 'a', '1')",
+    "process of a worker": "def test_it(cluster): run('worker', 'conftest')",
+}
+
+
+@pytest.mark.parametrize("test", WAYS_TO_THE_REAL_CLUSTER.values(), ids=WAYS_TO_THE_REAL_CLUSTER)
+def test_no_client_reaches_the_real_cluster(run, real, test):
+    output = run(AT_IMPORT + test, "--tb=short", conftest=AT_IMPORT, exit_code=1)
+    assert f"must not call {real.addresses[1]}" in output
+    assert real.client.kv.get("a") is None
+    with contextlib.closing(sql.connect(real.client)) as db:
+        assert not db.execute("SELECT name FROM sqlite_schema").fetchall()
+
+
+@pytest.mark.parametrize("options", [[], ["-pxdist", "-n2"]], ids=["alone", "xdist"])
+@pytest.mark.parametrize("at_import", ["", "client.kv.get('a')\n"], ids=["created", "connected"])
+def test_a_client_of_a_module_does_not_write_to_the_real_cluster(run, real, at_import, options):
+    tests = AT_IMPORT + at_import + WAYS_TO_THE_REAL_CLUSTER["client of a module"]
+    assert "only while a cluster of the fixture runs" in run(tests, *options, prefix=[], exit_code=1)
+    assert real.client.kv.get("a") is None
+
+
+@pytest.mark.parametrize("at_import", ["", "with BlockingClient() as probe: probe.kv.get('a')\n"])
+def test_a_client_that_no_test_can_use_stops_nothing(run, real, at_import):
+    """It has never connected, or has been closed."""
+    assert "1 passed" in run(AT_IMPORT + at_import + REDIRECTED)
+
+
+def test_a_separate_run_may_call_the_real_cluster(run, real):
+    run(AT_IMPORT + WAYS_TO_THE_REAL_CLUSTER["another test"], "-k", "first")
+    assert real.client.kv.get("a").value == b"1"
 
 
 SESSION_FIXTURE = """
@@ -274,7 +358,7 @@ def test_the_environment_is_restored_after_a_fixture_that_outlives_the_test(run,
     """That fixture has saved the variables of the test's cluster, and puts them back."""
     run(LATE_MODULE_FIXTURE)
     assert os.environ[VARIABLE] == unused[0]
-    assert TEST_CLUSTER not in os.environ
+    assert not {TEST_CLUSTER, REAL_CLUSTER} & os.environ.keys()
 
 
 SAME_PORTS = """
@@ -300,31 +384,31 @@ def test_a_cluster_on_the_ports_of_an_earlier_one_counts_until_its_end(run):
 
 def test_the_warning_comes_once_before_the_first_test(run, unused):
     """The test uses the fixture only through another one."""
-    output = run(REDIRECTED)
-    assert output.lstrip().startswith(f"warning: {VARIABLE} names another cluster, {unused[0]}.")
+    output = run(KEPT, **OWN_VALUES["import"])
+    assert output.lstrip().startswith(f"warning: {VARIABLE} names another cluster, {unused[1]}.")
     assert output.count("warning:") == 1
 
 
 @pytest.mark.parametrize("options", [["-k", "without"], ["--collect-only"]])
 def test_the_warning_needs_a_test_that_starts_a_cluster(run, options):
     """A test that does not run starts none."""
-    assert "warning:" not in run(REDIRECTED + "\ndef test_without(): ...", *options)
+    assert "warning:" not in run(KEPT + "\ndef test_without(): ...", *options, **OWN_VALUES["import"])
 
 
-def test_the_warning_ends_with_the_variable(run, monkeypatch):
-    """It advises to unset the variable."""
-    monkeypatch.delenv(VARIABLE)
+def test_an_inherited_value_needs_no_warning(run):
+    """No test can reach that cluster."""
     assert "warning:" not in run(REDIRECTED)
 
 
 @pytest.mark.parametrize(
-    ("tests", "conftest"), [(REDIRECTED, ""), (KEPT, "os.environ[VARIABLE] = OWN")], ids=["real", "own"]
+    ("tests", "conftest", "warnings"),
+    [(REDIRECTED, "", 0), (KEPT, "os.environ[VARIABLE] = OWN", 1)],
+    ids=["real", "own"],
 )
-def test_workers_of_xdist_know_what_pytest_inherited(run, tests, conftest):
-    """They also inherit the value of a conftest.py. One of them warns, before the first test."""
+def test_workers_of_xdist_know_what_pytest_inherited(run, tests, conftest, warnings):
+    """They also inherit the value of a conftest.py. One of them warns of that, before the first test."""
     output = run(tests, "-pxdist", "-n2", conftest=conftest, prefix=[])
-    assert output.count("warning:") == 1
-    assert output.index("warning:") < output.index("[100%]")
+    assert output.count("warning:") == output.partition("[100%]")[0].count("warning:") == warnings
 
 
 def test_the_node_of_octopii_dev_stays_the_cluster(run, unused):
