@@ -392,7 +392,7 @@ def threads():
 
 def test_a_thread_learns_of_its_loss_while_others_go_on(connect, faults, threads):
     """Its error does not drop the writes that have come since."""
-    db, (first, second, third) = connect(), threads
+    db, (first, second, third) = connect(check_same_thread=False), threads
     first(db, "execute", INSERT, (1,))
     second(db, "execute", INSERT, (2,))
     faults.fail_next(Fault.REFUSED)
@@ -406,7 +406,7 @@ def test_a_thread_learns_of_its_loss_while_others_go_on(connect, faults, threads
 
 def test_threads_are_told_apart_once_a_commit_has_waited_for_a_write(connect, faults, monkeypatch):
     """Then the rollback of one thread makes the commit of another raise."""
-    db, is_waiting = connect(), threading.Event()
+    db, is_waiting = connect(check_same_thread=False), threading.Event()
     mutex = db._runner.mutex
     with ThreadPoolExecutor(1) as other:
         enter = type(mutex).__aenter__
@@ -429,7 +429,7 @@ def test_threads_are_told_apart_once_a_commit_has_waited_for_a_write(connect, fa
 @pytest.mark.parametrize("rolls_back", [False, True])
 def test_a_transaction_whose_calls_change_threads_is_repeated_once(connect, threads, rolls_back):
     """`asyncio.to_thread` does that. Later transactions, also those after a rollback, meet no error."""
-    db, turns = connect(transactions="optimistic"), cycle(threads)
+    db, turns = connect(transactions="optimistic", check_same_thread=False), cycle(threads)
 
     def run(*calls):
         return [type(error) for call in calls if (error := next(turns)(db, *call))]

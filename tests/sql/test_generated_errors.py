@@ -94,7 +94,7 @@ def cases(modes):
 @pytest.mark.parametrize(("mode", "callers"), cases(MODES))
 def test_a_blocking_connection_reports_what_it_has_stored(connect, start, mode, callers, seed):
     """Its threads are known to be independent, as they are once their calls have overlapped."""
-    run, db = start(mode, callers, seed), connect(**MODES[mode])
+    run, db = start(mode, callers, seed), connect(check_same_thread=False, **MODES[mode])
     db._runner.state.callers.is_concurrent = callers > 1
     run_on_threads(db, run.programs(db, callers), run.rng, run.maybe_disturb)
     db.close()

@@ -18,7 +18,7 @@ P = ParamSpec("P")
 
 
 class Connection(ConnectionBase):
-    """A connection to the database of a cluster. Threads may share it, and then share its transaction."""
+    """A connection to the database of a cluster. A transaction belongs to one thread; see `check_same_thread`."""
 
     Error = sqlite3.Error
     Warning = sqlite3.Warning
