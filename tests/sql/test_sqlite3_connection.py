@@ -3,7 +3,6 @@
 import asyncio
 import ctypes
 import sqlite3
-import warnings
 from contextlib import closing
 from email.message import Message
 from functools import partial
@@ -47,8 +46,8 @@ def db(cluster, count):
 
 
 @pytest.fixture(params=["optimistic", "locking", "SQLAlchemy"])
-def connect_as_released(cluster, request):
-    """Opens a kind of connection that release 1.4 has."""
+def connect_other(cluster, request):
+    """Opens a connection without `transactions="sqlite3"`."""
     if request.param != "SQLAlchemy":
         return partial(sql.connect, cluster.client, transactions=request.param)
     return partial(create_engine("sqlite+octopii://unused?transactions=locking").dialect.connect, cluster.client)
@@ -291,43 +290,62 @@ def test_url_cannot_ask_for_this_stand_in(cluster):
         create_engine(f"sqlite+octopii://{cluster.addresses[1]}?transactions=sqlite3").connect()
 
 
-def test_released_connection_warns_that_the_legacy_argument_means_true(connect_as_released, count):
-    """It keeps that meaning."""
-    with pytest.warns(RuntimeWarning, match="undoes nothing"), closing(connect_as_released(autocommit=LEGACY)) as db:
-        db.execute(INSERT)
-    assert count() == 1
-
-
-def test_released_connection_warns_that_the_legacy_attribute_means_true(connect_as_released, count):
-    """With the remedy, the second row is rolled back."""
-    with closing(connect_as_released()) as db:
-        with pytest.warns(RuntimeWarning, match="set isolation_level instead"):
-            db.autocommit = LEGACY
-        db.execute(INSERT)
-        db.isolation_level = ""
+@pytest.mark.parametrize(("level", "rows"), [("", 0), (None, 1)])
+def test_legacy_argument_lets_the_isolation_level_decide(connect_other, count, level, rows):
+    with closing(connect_other(autocommit=LEGACY, isolation_level=level)) as db:
         db.execute(INSERT)
         db.rollback()
+    assert count() == rows
+
+
+@pytest.mark.parametrize(("level", "rows"), [("", 0), (None, 1)])
+@pytest.mark.parametrize("before", [False, True])
+def test_legacy_attribute_lets_the_isolation_level_decide(connect_other, count, before, level, rows):
+    with closing(connect_other(isolation_level=level)) as db:
+        db.autocommit = before
+        db.autocommit = LEGACY
+        db.execute(INSERT)
+        db.rollback()
+    assert count() == rows
+
+
+@pytest.mark.parametrize("before", [None, True])
+def test_setting_autocommit_commits(connect_other, count, before):
+    with closing(connect_other(autocommit=before)) as db:
+        db.execute("BEGIN")
+        db.execute(INSERT)
+        db.autocommit = True
     assert count() == 1
 
 
-def test_released_connection_warns_that_autocommit_does_not_commit(connect_as_released, count):
-    """The warning points at the program."""
-    with closing(connect_as_released()) as db:
+def test_rollback_before_setting_autocommit_drops_only_the_earlier_row(connect_other, count):
+    with closing(connect_other()) as db:
         db.execute(INSERT)
-        with pytest.warns(RuntimeWarning, match=r"call commit\(\) first") as caught:
-            db.autocommit = True
-    assert (count(), caught[0].filename) == (0, __file__)
-
-
-def test_released_connection_does_not_warn_after_a_commit(connect_as_released, count):
-    """That is the remedy."""
-    with closing(connect_as_released()) as db, warnings.catch_warnings(record=True, action="always") as caught:
-        db.execute(INSERT)
-        db.commit()
+        db.rollback()
         db.autocommit = True
         db.execute(INSERT)
+    assert count() == 1
+
+
+def test_async_connection_asks_for_a_commit_before_autocommit(cluster, count):
+    async def main():
+        async with sql.connect_async(cluster.addresses[1]) as db:
+            await db.execute(INSERT)
+            with pytest.raises(sql.ProgrammingError, match=r"await commit\(\) first"):
+                db.autocommit = True
+            await db.commit()
+            db.autocommit = True
+            await db.execute(INSERT)
+            await db.rollback()
+
+    asyncio.run(main())
     assert count() == 2
-    assert not [each for each in caught if each.category is RuntimeWarning]
+
+
+def test_optimistic_connection_refuses_arguments_that_contradict_each_other(cluster):
+    """In Python 3.12, `autocommit` wins, so a rollback would be expected to undo the rows."""
+    with pytest.raises(ValueError, match="contradicts isolation_level=None"):
+        sql.connect(cluster.client, autocommit=False, isolation_level=None)
 
 
 def test_ping_of_a_pool_leaves_no_transaction_for_autocommit_to_join(cluster, count):

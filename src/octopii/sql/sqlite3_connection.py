@@ -59,7 +59,6 @@ class Sqlite3Connection(Connection):
     def __init__(self, calls: Calls, *, autocommit: int | None, timeout: Duration | None, **options: Any) -> None:
         super().__init__(calls, transactions="locking", autocommit=None, timeout=call_timeout(timeout), **options)
         self._runner.state.callers.is_stand_in = True
-        self._isolation_level = None if self._runner.autocommit else self._runner.isolation_level
         self.autocommit = LEGACY_TRANSACTION_CONTROL if autocommit is None else autocommit
 
     def __del__(self) -> None:
@@ -95,18 +94,18 @@ class Sqlite3Connection(Connection):
     @property
     def isolation_level(self) -> str | None:
         """Says which statements begin a transaction, unless `autocommit` is True or False."""
-        return self._isolation_level
+        return self._chosen_level
 
     @isolation_level.setter
     def isolation_level(self, level: str | None) -> None:
-        self._isolation_level = None if level is None else check_isolation_level(level)
+        self._chosen_level = None if level is None else check_isolation_level(level)
         self._update_mode()
         if level is None:
             self._commit_implicitly()
 
     def _update_mode(self) -> None:
-        needs_begin = self.autocommit != LEGACY_TRANSACTION_CONTROL or self._isolation_level is None
-        self._runner.set_mode(autocommit=needs_begin, isolation_level=self._isolation_level or "")
+        needs_begin = self.autocommit != LEGACY_TRANSACTION_CONTROL or self._chosen_level is None
+        self._runner.set_mode(autocommit=needs_begin, isolation_level=self._chosen_level or "")
 
     def cursor(self, factory: object = sqlite3.Cursor) -> Cursor:
         """Return a new cursor."""
