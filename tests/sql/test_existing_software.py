@@ -351,6 +351,16 @@ def test_function_of_the_nodes_replaces_that_of_the_program(run, is_async):
     assert run(lambda engine: use_functions(engine, "SELECT 'abc' REGEXP 'b'"), is_async=is_async) == 1
 
 
+@both_kinds
+def test_hook_cannot_redefine_a_built_in_function(run, is_async):
+    def program(engine):
+        with closing(engine.raw_connection()) as connection:
+            connection.dbapi_connection.create_function("lower", 1, str.lower)
+
+    with pytest.raises(sql.NotSupportedError, match="SQLite's own lower"):
+        run(program, is_async=is_async)
+
+
 @pytest.mark.parametrize("before", [[], ["BEGIN"]])
 def test_function_that_the_nodes_lack_fails_with_advice(run, before):
     """Names are compared without their case."""

@@ -20,7 +20,10 @@ INSERT = "INSERT INTO payment VALUES (1)"
 
 
 class Payments(sql.SqliteStateMachine):
-    sql_functions = (sql.Function("cents", lambda amount: 100 * amount, arguments=1),)
+    sql_functions = (
+        sql.Function("cents", lambda amount: 100 * amount, arguments=1),
+        sql.Function("upper", str.upper, arguments=1),
+    )
 
 
 @pytest.fixture(scope="module")
@@ -43,6 +46,13 @@ def db(cluster, count):
     """A stand-in."""
     with closing(sql.connect(cluster.client, transactions="sqlite3")) as db:
         yield db
+
+
+@pytest.fixture
+def offline(db, monkeypatch):
+    """A stand-in that fails the test if it sends a query."""
+    monkeypatch.setattr(db._channel, "query", lambda *_: pytest.fail("it has called the cluster"))
+    return db
 
 
 @pytest.fixture(params=["optimistic", "locking", "SQLAlchemy"])
@@ -201,12 +211,47 @@ def test_function_of_the_program_fails_only_the_statement_that_calls_it(db):
     assert db.execute("SELECT cents(1)").fetchall() == [(100,)]
 
 
-@pytest.mark.parametrize("name", ["LOWER", "regexp"])
-def test_function_that_would_replace_a_built_in_one_warns(db, name):
-    """Statements would silently use the other one."""
+@pytest.mark.parametrize("name", ["regexp", "SIGN", "percentile", "floor", "power", "sqrt"])
+def test_function_that_some_builds_lack_only_warns(offline, name):
     with pytest.warns(RuntimeWarning, match="is not called") as caught:
-        db.create_function(name, 1, abs)
+        offline.create_function(name, -1, abs)
     assert caught[0].filename == __file__
+
+
+@pytest.mark.parametrize(
+    ("method", "name", "arguments"),
+    [
+        ("create_function", "LOWER", 1),
+        ("create_function", "lower", -1),
+        ("create_function", "like", 2),
+        ("create_function", "concat", 2),
+        ("create_aggregate", "sum", 1),
+        ("create_window_function", "lag", 1),
+    ],
+)
+def test_function_that_would_replace_a_built_in_one_is_refused(db, method, name, arguments):
+    """Statements would silently use the other one."""
+    with pytest.raises(sql.NotSupportedError, match="add yours to the nodes' sql_functions"):
+        getattr(db, method)(name, arguments, object)
+
+
+@pytest.mark.filterwarnings("error")
+def test_built_in_function_can_be_redefined_once_the_nodes_have_it(db):
+    db.create_function("Upper", 1, str.upper)
+    assert db.execute("SELECT upper('émile')").fetchall() == [("ÉMILE",)]
+
+
+def test_function_that_the_nodes_define_for_themselves_is_refused(db):
+    """They list `random` as they list the functions of a class."""
+    with pytest.raises(sql.NotSupportedError, match="cannot be replaced"):
+        db.create_function("random", 0, int)
+
+
+@pytest.mark.parametrize(("name", "arguments"), [("euros", 1), ("rank", 1)])
+def test_function_that_hides_no_built_in_one_needs_no_call(offline, name, arguments):
+    """SQLite's `rank` has no argument."""
+    offline.create_function(name, narg=arguments, func=abs)
+    assert name in offline._runner.client_functions
 
 
 def test_collation_of_the_program_is_never_silently_ignored(db):

@@ -12,8 +12,10 @@ from typing import Any, Final, Protocol
 MAX_FUNCTION_ARGUMENTS = 127
 """Maximum arguments of a function. Every build of SQLite accepts that many."""
 
+RESERVED_NAMES: Final = frozenset({"random", "randomblob", "changes", "total_changes", "load_extension"})
+"""The built-in functions that `sql_functions` cannot replace."""
+
 _NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,254}")
-_RESERVED: Final = frozenset({"random", "randomblob", "changes", "total_changes", "load_extension"})
 
 
 class FunctionContext(Protocol):
@@ -77,7 +79,7 @@ class Aggregate:
 def _check(name: str, function: object, arguments: int) -> None:
     if not isinstance(name, str) or not _NAME.fullmatch(name):
         raise ValueError(f"the name of an SQL function has to be letters, digits and underscores, not {name!r:.100}")
-    if name.lower() in _RESERVED:
+    if name.lower() in RESERVED_NAMES:
         raise ValueError(f"{name}() cannot be replaced: choose another name")
     if not callable(function):
         raise TypeError(f"{name}() needs a function or a class, not {function!r:.100}")

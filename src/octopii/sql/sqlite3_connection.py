@@ -9,20 +9,18 @@ True                         only at BEGIN or SAVEPOINT                   do not
 import _thread
 import sqlite3
 import sys
-from contextlib import closing, suppress
-from functools import cache
+from contextlib import suppress
 from typing import Any
-
-import apsw
 
 from octopii.base.units import Duration
 from octopii.client.api.calls import Calls, blocking
+from octopii.sql.client.built_ins import require_on_nodes
 from octopii.sql.client.connection_base import RowFactory, check_isolation_level
 from octopii.sql.client.transactions import LEGACY_TRANSACTION_CONTROL, TransactionRunner
 from octopii.sql.connection_classes import Connection
 from octopii.sql.cursors import Cursor
 from octopii.sql.messages import Row
-from octopii.sql.stand_in import call_timeout, warn_of_function
+from octopii.sql.stand_in import accept_function, call_timeout
 
 
 class Sqlite3Cursor(Cursor):
@@ -126,11 +124,13 @@ class Sqlite3Connection(Connection):
         if self.autocommit is not True:
             blocking(TransactionRunner.roll_back)(self._runner, has_span=True, reopens=self.autocommit is False)
 
-    def create_function(self, name: str, *_arguments: object, **_options: object) -> None:
-        """Accept a function, but never call it. A statement that needs it fails, unless the nodes have its name."""
-        self._runner.client_functions.add(name.lower())
-        if name.lower() in _built_in_functions():
-            warn_of_function(name)
+    def create_function(self, name: str, narg: int = -1, *_arguments: object, **options: Any) -> None:
+        """Accept a function, but never call it. A statement that needs it fails, unless the nodes have its name.
+
+        Raises `NotSupportedError` if it would replace a built-in function, and the nodes' `sql_functions` do not.
+        """
+        if not accept_function(self._runner, name, options.get("n_arg", narg)):
+            blocking(require_on_nodes)(self._runner, name.lower())
 
     create_aggregate = create_window_function = create_function
 
@@ -146,9 +146,3 @@ def drop_file_options(options: dict[str, Any]) -> None:
     factory = options.pop("factory", None)
     if isinstance(factory, type) and factory is not sqlite3.Connection:
         raise TypeError(f"{factory.__name__} can only open a file: leave factory out, and wrap the connection instead")
-
-
-@cache
-def _built_in_functions() -> set[str]:
-    with closing(apsw.Connection("")) as connection:
-        return {"regexp", *connection.execute("SELECT name FROM pragma_function_list").get}

@@ -5,7 +5,10 @@ import warnings
 from typing import Any, Final, Self
 
 from octopii.base.units import Duration, to_seconds
+from octopii.client.api.calls import blocking
+from octopii.sql.client.built_ins import MISSING_IN_SOME_BUILDS, replaces_built_in, require_on_nodes
 from octopii.sql.client.connection_base import ConnectionBase
+from octopii.sql.client.transactions import TransactionRunner
 
 _MIN_TIMEOUT_SECONDS: Final = 10.0
 """The shortest timeout of a call for a program that was written for a file. It has to cover an election."""
@@ -37,22 +40,30 @@ class StandIn:
     def __exit__(self, *error: object) -> None:
         self.proxied.__exit__(*error)
 
-    def create_function(self, name: str, *_arguments: object, **_options: object) -> None:
+    def create_function(self, name: str, narg: int = -1, *_arguments: object, **options: Any) -> None:
         """Accept a function, but never call it: statements run on the nodes."""
-        self.driver_connection._runner.client_functions.add(name.lower())
-        warn_of_function(name)
+        runner = self.driver_connection._runner
+        if not accept_function(runner, name, options.get("n_arg", narg)):
+            if self.proxied is self.driver_connection:
+                blocking(require_on_nodes)(runner, name.lower())
+            else:
+                self.proxied.run_async(lambda _driver: require_on_nodes(runner, name.lower()))
 
     create_aggregate = create_window_function = create_function
 
 
-def warn_of_function(name: str) -> None:
-    """Warn the caller of `create_function` that statements ignore its function."""
-    warnings.warn(  # noqa: TID251  (no release has accepted a function without it)
+def accept_function(runner: TransactionRunner, name: str, arguments: object) -> bool:
+    """Note a function of the program. Returns False if only the nodes can say whether it is acceptable."""
+    runner.client_functions.add(name.lower())
+    if name.lower() not in MISSING_IN_SOME_BUILDS:
+        return not replaces_built_in(name.lower(), arguments)
+    warnings.warn(  # noqa: TID251  (no release has accepted such a function without it)
         f"the function {name!r} of this program is not called: statements use the nodes' function of that name; if "
-        "they have none, or a different one, add yours to sql_functions (see docs/sql-reference.md)",
+        "yours gives other results, add it to sql_functions (see docs/sql-reference.md)",
         RuntimeWarning,
         stacklevel=3,
     )
+    return True
 
 
 def call_timeout(timeout: Duration | None) -> float | None:
