@@ -179,7 +179,7 @@ def test_a_program_that_ends_frees_the_turn(cluster, connect):
 def test_a_holder_that_has_lost_its_turn_is_validated(cluster, connect):
     """It waits for the turn again, and commits only if its results are still the same."""
     for change, is_conflict in (("INSERT INTO t VALUES (2, 0)", False), ("UPDATE t SET n = 5 WHERE id = 1", True)):
-        db, other = connect(isolation_level="SERIALIZABLE"), connect()
+        db, other = connect(isolation_level="SERIALIZABLE", check_same_thread=False), connect()
         db.execute("SELECT n FROM t WHERE id = 1")
         db.execute("REPLACE INTO t VALUES (1, 1)")
         db._channel._turn._lease.end_soon()
@@ -354,7 +354,7 @@ def test_the_next_holder_waits_for_no_round_of_heartbeats(cluster, connect, call
     """After a wait with a subscription, it sends its first statement once, as a stale query."""
     monkeypatch.setattr(channel, "NODE_WAIT_SECONDS", math.inf)
     monkeypatch.setattr(direct, "MIN_TIMEOUT_SECONDS", math.inf)
-    holder, waiter = connect(), connect()
+    holder, waiter = connect(), connect(check_same_thread=False)
     holder.execute("INSERT INTO t (n) VALUES (0)")
     with ThreadPoolExecutor(1) as pool, waiter, holder:
         calls.clear()
@@ -382,7 +382,7 @@ def test_an_optimistic_writer_waits_for_a_long_transaction(connect, runs):
     for _ in range(40):
         db.execute("INSERT INTO t (n) VALUES (0)")
     with pytest.raises(sql.OperationalError, match="database is locked"):
-        connect(transactions="optimistic", busy_timeout=0).execute("DELETE FROM t")
+        connect(transactions="optimistic", busy_timeout=0).execute("UPDATE t SET n = 1")
     db.commit()
     assert runs == {"INSERT INTO t (n) VALUES (0)": 40}
 

@@ -95,7 +95,7 @@ def test_writer_that_has_waited_long_subscribes_at_once(connect, holder, pool, s
 
 def test_large_statement_does_not_wait_at_the_node(cluster, connect, holder, pool, subscribes):
     """It would take the room of the holder's calls."""
-    with connect() as db, holder:
+    with connect(check_same_thread=False) as db, holder:
         updated = pool.submit(db.execute, "UPDATE t SET n = ?", [bytes(channel.MAX_WAITING_BYTES)])
         wait_until(lambda: subscribes.called)
         was_parked = parked(cluster.leader)
@@ -166,7 +166,7 @@ def hand_over(cluster, connect, holder, pool, monkeypatch):
         updated.result()
         return db
 
-    with closing(connect()) as db:
+    with closing(connect(check_same_thread=False)) as db:
         yield hand_over
 
 

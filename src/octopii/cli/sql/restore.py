@@ -24,14 +24,16 @@ def restore(db: Connection, path: str, *, replaces: bool) -> None:
     with open_file(path, path) as source:
         contents = Contents(source)
         ((foreign_keys,),) = db.execute("PRAGMA foreign_keys").fetchall()
-        db.execute("PRAGMA foreign_keys=OFF")  # rows arrive table by table
+        if foreign_keys:  # otherwise the pragma would count as the user's choice to delete without them
+            db.execute("PRAGMA foreign_keys=OFF")  # rows arrive table by table
         try:
             db.execute("BEGIN IMMEDIATE")
             _clear(db, path, replaces=replaces)
             _copy(db, contents)
         finally:
             db.rollback()
-            db.execute(f"PRAGMA foreign_keys={foreign_keys}")
+            if foreign_keys:
+                db.execute("PRAGMA foreign_keys=ON")
 
 
 def _clear(db: Connection, path: str, *, replaces: bool) -> None:
