@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from sqlalchemy import Column, ForeignKey, String, create_engine, event, func, insert, select, text
 from sqlalchemy.engine import Engine
-from sqlalchemy.exc import OperationalError
+from sqlalchemy.exc import OperationalError, ProgrammingError
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, relationship
 
 from octopii.sql import SqliteStateMachine
@@ -252,7 +252,8 @@ def test_alembic_goes_up_and_down_without_a_choice_of_foreign_keys(engine, tmp_p
 
 @pytest.mark.integration
 @pytest.mark.parametrize("engine", ["octopii", "sqlite+octopii"], indirect=True)
-def test_the_pragma_of_the_manual_keeps_child_rows_beside_a_hook_on_all_engines(engine, tmp_path):
+def test_a_hook_on_all_engines_stops_a_batch_migration_until_the_step_of_the_manual(engine, tmp_path):
+    """The child row stays."""
     from alembic import command
 
     def turn_on(connection, _record):
@@ -262,9 +263,14 @@ def test_the_pragma_of_the_manual_keeps_child_rows_beside_a_hook_on_all_engines(
     with Session(engine) as session, session.begin():
         session.add(User(name="ann", orders=[Order(item="pear")]))
     step = 'connection.exec_driver_sql("PRAGMA foreign_keys=OFF"); connection.commit(); context.configure'
-    config = configure_alembic(engine, tmp_path, ALEMBIC_ENVIRONMENT.replace("context.configure", step))
+    config = configure_alembic(engine, tmp_path, ALEMBIC_ENVIRONMENT)
     event.listen(Engine, "connect", turn_on)
     try:
+        with pytest.raises(ProgrammingError, match="'user' was not dropped"):
+            command.upgrade(config, "+1")
+        with engine.begin() as connection:
+            connection.exec_driver_sql("DROP TABLE IF EXISTS _alembic_tmp_user")
+        (tmp_path / "env.py").write_text(ALEMBIC_ENVIRONMENT.replace("context.configure", step))
         command.upgrade(config, "+1")
     finally:
         event.remove(Engine, "connect", turn_on)

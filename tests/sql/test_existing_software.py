@@ -615,3 +615,35 @@ def test_default_pool_keeps_a_write_while_another_connection_is_returned(run):
             return reader.scalar(COUNT)
 
     assert run(program) == 2
+
+
+def drop_user(engine, *statements):
+    """Run statements under the usual hook, and return the number of notes that are left."""
+    with add_usual_hook(engine).begin() as connection:
+        for statement in statements:
+            connection.exec_driver_sql(statement)
+        return connection.scalar(text("SELECT count(*) FROM note"))
+
+
+@pytest.mark.parametrize("drop", ["DROP TABLE user", 'drop table if exists main . "USER";'])
+@pytest.mark.parametrize(
+    ("url", "is_async"), [("octopii://{}", False), ("octopii://{}", True), ("sqlite+octopii://{}", False)]
+)
+def test_a_hook_does_not_let_a_drop_delete_the_rows_of_another_table(run, url, is_async, drop):
+    with pytest.raises(exc.ProgrammingError, match=r"not dropped.*'note'.*foreign_keys=OFF.*foreign_keys=true"):
+        run(lambda engine: drop_user(engine, drop), url, is_async=is_async)
+    assert run(drop_user) == 1
+
+
+@pytest.mark.parametrize(
+    ("url", "before", "notes"),
+    [
+        ("octopii://{}", ["PRAGMA foreign_keys=OFF"], 1),
+        ("octopii://{}?foreign_keys=true", [], 0),
+        (LIKE_SQLITE, [], 0),
+        ("octopii://{}", ["UPDATE note SET user = NULL"], 1),
+        ("sqlite+octopii://{}", ["DROP TABLE note", "CREATE TABLE note (user)"], 0),
+    ],
+)
+def test_a_drop_runs_after_a_choice_or_if_it_changes_no_other_row(run, url, before, notes):
+    assert run(lambda engine: drop_user(engine, *before, "DROP TABLE user"), url) == notes

@@ -211,7 +211,7 @@ def test_function_of_the_program_fails_only_the_statement_that_calls_it(db):
     assert db.execute("SELECT cents(1)").fetchall() == [(100,)]
 
 
-@pytest.mark.parametrize("name", ["regexp", "SIGN", "percentile", "floor", "power", "sqrt"])
+@pytest.mark.parametrize("name", ["regexp", "SIGN", "percentile", "median", "floor", "power", "sqrt"])
 def test_function_that_some_builds_lack_only_warns(offline, name):
     with pytest.warns(RuntimeWarning, match="is not called") as caught:
         offline.create_function(name, -1, abs)

@@ -14,7 +14,8 @@ from octopii.sql.functions import RESERVED_NAMES
 from octopii.sql.messages import Read, Statement
 
 MISSING_IN_SOME_BUILDS: Final = frozenset({
-    "regexp", "sign", "percentile", "ceil", "ceiling", "degrees", "floor", "mod", "pi", "radians", "sqrt", "trunc",
+    "regexp", "sign", "median", "percentile", "percentile_cont", "percentile_disc",
+    "ceil", "ceiling", "degrees", "floor", "mod", "pi", "radians", "sqrt", "trunc",
     *(each.name for each in MATHEMATICAL_FUNCTIONS),
 })  # fmt: skip
 """Libraries define these only for builds of SQLite that lack them, so the nodes' functions will do."""
