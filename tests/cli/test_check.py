@@ -135,8 +135,8 @@ class App(TypedStateMachine, transactional=False):
 
 def test_each_container_of_a_record_without_item_types_is_reported(check):
     """These are found earlier than unsupported classes."""
-    source = "@dataclass\nclass R:\n    p: Counter\n    q: Counter\nclass App(TypedStateMachine, transactional=False):\n    rows: list[R]"
-    _, lines = check(source)
+    record = "@dataclass\nclass R:\n    p: Counter\n    q: Counter\n"
+    _, lines = check(f"{record}class App(TypedStateMachine, transactional=False):\n    rows: list[R]")
     assert [sum(f"R.{name}: Counter needs" in line for line in lines) for name in "pq"] == [1, 1], lines
 
 
@@ -146,7 +146,7 @@ def test_a_correct_class_has_no_problems(check):
     assert check(SHOP, "--json") == (0, ['{"problems": [], "warnings": []}'])
 
 
-PLAIN = SHOP.replace(", transactional=True", "")
+PLAIN = SHOP.replace("transactional=True", "transactional=False")
 
 
 def test_a_class_that_is_not_transactional_gets_a_warning(check):
@@ -156,6 +156,12 @@ def test_a_class_that_is_not_transactional_gets_a_warning(check):
     assert warning.endswith("derive the class from octopii.Replicated, or give it transactional=True")
     code, (line,) = check(PLAIN, "--json")
     assert (code, json.loads(line)) == (0, {"problems": [], "warnings": [warning.removeprefix("warning: ")]})
+
+
+def test_a_class_that_has_not_chosen_is_a_problem(check):
+    code, lines = check(PLAIN.replace(", transactional=False", ""))
+    assert code == 1
+    assert "App has to choose" in lines[0]
 
 
 def test_a_class_with_a_transactional_base_gets_no_warning(check):

@@ -20,7 +20,7 @@ __all__ = ["releases"]  # a fixture
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
 
-EDITED = PROGRAM.format(keyword="")
+EDITED = PROGRAM.format(keyword=", transactional=False")
 UNEDITED = EDITED.replace("counts: dict[str, int]", "def __init__(self):\n        self.counts: dict[str, int] = {}")
 MACHINE = ("--state-machine", "tally:Tally")
 WRITES = 3

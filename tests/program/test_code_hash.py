@@ -65,7 +65,25 @@ def code(machine):
 )
 def test_paths_comments_docstrings_formatting_and_unused_modules_do_not_count(release, edit):
     """The value is the same with every version of Python and of Octopii."""
-    assert code(release(*edit).Shop()) == "e3909f427d0a"
+    assert code(release(*edit).Shop()) == "5b5f8fc4cb6e"
+
+
+def test_a_class_without_transactions_also_has_its_hash_from_before_the_keyword(release):
+    """Release 1.8 gives these values to the class with and without it."""
+    assert describe_program(release().Shop()).codes == {"5b5f8fc4cb6e", "e3909f427d0a"}
+
+
+def test_a_class_with_transactions_has_one_hash(release):
+    assert len(describe_program(release("=False", "=True").Shop()).codes) == 1
+
+
+def test_a_keyword_that_ends_inherited_transactions_always_counts(release):
+    """Without it, the commands of the class would do something else."""
+    head = "class Shop(TypedStateMachine, transactional=False)"
+    base = "class Base(TypedStateMachine, transactional=True): pass\n"
+    with_transactions = code(release(head, f"{base}class Shop(Base)").Shop())
+    edited = release(head, f"{base}class Shop(Base, transactional=False)")
+    assert with_transactions not in describe_program(edited.Shop()).codes
 
 
 @pytest.mark.parametrize("edit", [("min", "max"), ("= 10", "= 11"), ("= 3", "= 4")])

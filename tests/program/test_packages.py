@@ -24,7 +24,8 @@ def describe(tmp_path_factory, monkeypatch):
             (host / "site-packages" / name).write_text(text, encoding="latin-1")
         (host / f"{module}.py").write_text(
             "from octopii import TypedStateMachine, command\n"
-            f"class Shop(TypedStateMachine, transactional=False):\n    @command\n    def order(self) -> None:\n        {statement}\n"
+            "class Shop(TypedStateMachine, transactional=False):\n"
+            f"    @command\n    def order(self) -> None:\n        {statement}\n"
         )
         with monkeypatch.context() as patch:
             patch.syspath_prepend(host / "site-packages")

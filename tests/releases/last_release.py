@@ -1,4 +1,4 @@
-"""Runs the last release's unchanged tests against the present source:
+"""Runs the last release's tests against the present source, with no edit but the one that all its users make:
 
     python -m tests.releases.last_release [PYTEST ARGUMENTS]
 
@@ -11,6 +11,7 @@ applies: then list the test there.
 """
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -76,6 +77,10 @@ MOVED_IMPORTS = (
 """Support files of the release that import an internal module which has moved, with the old line and the new one.
 No test could run without these files. Empty this when you add a release to `COMMITS`."""
 
+WITHOUT_CHOICE = re.compile(r"(class \w+\((?:[\w.]+, )*(?:octopii\.)?TypedStateMachine(?:, [\w.\[\]]+)*)\)")
+"""The head of a class, also within a string, that gets `transactional=False` as the upgrade demands. Remove this when
+you add a release to `COMMITS`."""
+
 OPTIONS = ("-n", "3", "--dist=worksteal", "-m", "not heavy", "--randomly-seed=1", "--timeout=900", *LEFT_OUT)
 """The arguments of the command come later, and so override these options."""
 
@@ -104,6 +109,13 @@ def follow_moves(directory):
         if old not in text:
             sys.exit(f"{name} has no line {old!r}; correct MOVED_IMPORTS in tests/releases/last_release.py")
         (directory / name).write_text(text.replace(old, new), encoding="utf-8")
+
+
+def add_keyword(directory):
+    """Write `transactional=False` into the release's classes that have made no choice."""
+    for path in directory.rglob("*.py"):
+        text = path.read_text(encoding="utf-8")
+        path.write_text(WITHOUT_CHOICE.sub(r"\1, transactional=False)", text), encoding="utf-8")
 
 
 def find_files(directory, *patterns):
@@ -151,6 +163,7 @@ def main(arguments):
 
         (directory / "src").mkdir()  # a test of the Dockerfile checks that all that it copies exists
         follow_moves(directory)
+        add_keyword(directory)
         check_installation(directory, ROOT / "src")
         print(f"running the tests of release {LAST_RELEASE} against {ROOT / 'src'}", flush=True)
         return run_tests(directory, SELECTION, [*OPTIONS, *arguments], PUBLIC_SELECTION)

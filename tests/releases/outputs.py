@@ -60,7 +60,7 @@ FREE_KEYS = (".warnings", ".faults", ".planned", ".packages")
 """Objects whose keys depend on what has happened, or on what is installed."""
 
 
-class Counter(TypedStateMachine):
+class Counter(TypedStateMachine, transactional=False):
     total: int = 0
 
     @command

@@ -1,6 +1,7 @@
 """The programs whose data each release has written: their state machines, their writes, and how to read everything.
 
-Every release runs this file, so it uses only what all of them have; `programs_1_1.py` has newer things.
+Every release has run this file, so it uses only what all of them have; `programs_1_1.py` has newer things. The one
+exception is `transactional=False`: releases up to 1.8 have written their data without that keyword.
 The stored logs contain these commands: add new programs, and leave the existing ones as they are.
 """
 
@@ -52,7 +53,7 @@ class OutOfStock(CommandError):
     pass
 
 
-class Shop(TypedStateMachine):
+class Shop(TypedStateMachine, transactional=False):
     errors = (OutOfStock,)
 
     orders: dict[int, Order]

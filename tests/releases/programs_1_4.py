@@ -85,7 +85,7 @@ import sample_rates
 from octopii import TypedStateMachine, command, query
 
 
-class Tariff(TypedStateMachine):
+class Tariff(TypedStateMachine, transactional=False):
     charges: list[int]
 
     @command

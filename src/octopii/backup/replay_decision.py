@@ -61,7 +61,7 @@ def decide(facts: ReplayFacts, program: Program) -> Decision:
 def _decide_directory(facts: DirectoryFacts, program: Program) -> Decision:
     if not facts.programs:
         return Decision()
-    if others := sorted(each for each in facts.programs if each.code not in ("", program.code)):
+    if others := sorted(each for each in facts.programs if each.code not in ("", *program.codes)):
         text = f"the log has commands of program {others[0]} after entry {facts.start}, but this is code {program.code}"
         return Decision(error=f"{text}, {_RISK}")
 
@@ -70,7 +70,7 @@ def _decide_directory(facts: DirectoryFacts, program: Program) -> Decision:
         text = f"this code does not lead to the state and results that the node had at entry {facts.next_snapshot}"
         return Decision(error="; ".join([text, *doubts]))
     if not all(each.code for each in facts.programs):
-        by_node = _decide_by_node(facts, program.code)
+        by_node = _decide_by_node(facts, facts.code if facts.code in program.codes else program.code)
         if by_node.error:
             return by_node
         doubts.append(by_node.warning)
@@ -79,9 +79,9 @@ def _decide_directory(facts: DirectoryFacts, program: Program) -> Decision:
 
 def _describe_other_environments(names: Iterable[ProgramName], facts: ReplayFacts, program: Program) -> list[str]:
     """Return a doubt for each program with this code, but with other packages or another Python or SQLite."""
-    own = ProgramName.from_program(program)
     doubts = []
     for name in sorted(names):
+        own = ProgramName.from_program(program, name.code)
         if name.code and not name.stands_for(own):
             text = f"program {name} has applied the entries after {facts.start}, but this is {own}, {_RISK}"
             packages = name.find_packages(facts.package_lists)
@@ -119,7 +119,7 @@ def _decide_archive(facts: ArchiveFacts, program: Program) -> Decision:
     entries = f"the commands after entry {facts.start}"
     doubts = []
     for name, codes in sorted(facts.codes.items()):
-        if program.code and (others := sorted(codes - {program.code, ""})):
+        if program.code and (others := sorted(codes - {*program.codes, ""})):
             needed = _describe_program(name, others[0])
             return Decision(error=f"{entries} need {needed}, but this is code {program.code}, {_RISK}")
         if not program.code or "" in codes:

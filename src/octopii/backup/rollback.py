@@ -19,9 +19,9 @@ def choose_readable_snapshot(directory: DataDirectory, create_applier: Callable[
     snapshots = directory.snapshots
     if snapshots.newest is None:
         return
-    saved, code = directory.checkpoints.newest, directory.program.code
+    saved, codes = directory.checkpoints.newest, directory.program.codes
     first = saved.earlier_since if saved is not None else 0
-    own = [each for each in snapshots.earlier if each.index >= first or (code and each.code == code)]
+    own = [each for each in snapshots.earlier if each.index >= first or each.code in codes]
     for manifest in (snapshots.newest, *reversed(own)):
         if _can_restore(directory, create_applier(), manifest):
             directory.start_from(manifest)

@@ -3,6 +3,9 @@
 It covers the names of the classes, the modules that define them and their bases, and the user's own modules that these
 import. Paths, comments, docstrings, formatting and the version of Python do not count. Octopii and the standard library
 are left out, and other installed packages are described separately (`packages.py`).
+
+Up to release 1.8, a class without transactions needed no keyword. So the data of a program that says
+`transactional=False` may have been written by the same code without these words, and such a program has a second hash.
 """
 
 import ast
@@ -16,12 +19,14 @@ from collections.abc import Iterator
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from importlib.util import find_spec, resolve_name
 from types import CodeType, FunctionType, ModuleType
+from typing import NamedTuple
 
 import xxhash
 
 from octopii.program.packages import NOT_INSTALLED, is_installed, package_versions
 from octopii.state_machine import StateMachine, find_parts, unwrap
 from octopii.typed.method import Method
+from octopii.typed.transactional import is_declared
 
 _REMEMBERED_PROGRAMS = 128
 """Number of hashes that are kept, because a simulation starts the same classes many times."""
@@ -38,35 +43,67 @@ _EAGER_IMPORT = ("is_lazy", 0)
 _NOT_THE_USERS = sys.stdlib_module_names | {"octopii"}
 
 
+class _Code(NamedTuple):
+    hash: str
+    hash_without_keyword: str
+    packages: dict[str, str]
+
+
 def code_hash(state_machine: StateMachine) -> str:
     """Return 12 hexadecimal digits, or "" if a source is missing or is not what this process has imported."""
-    return _read_code(state_machine)[0]
+    return _read_code(state_machine).hash
+
+
+def hash_without_keyword(state_machine: StateMachine) -> str:
+    """Return the `code_hash` of the same code without `transactional=False`; "" if no class has these words."""
+    return _read_code(state_machine).hash_without_keyword
 
 
 def imported_packages(state_machine: StateMachine) -> dict[str, str]:
     """Return the version of each installed package that the hashed modules need, by its name."""
-    return _read_code(state_machine)[1]
+    return _read_code(state_machine).packages
 
 
-def _read_code(state_machine: StateMachine) -> tuple[str, dict[str, str]]:
+def _read_code(state_machine: StateMachine) -> _Code:
     parts = [("", state_machine), *find_parts(state_machine)]
     with _hashing:
         return _hash_classes(frozenset((place, type(unwrap(part))) for place, part in parts))
 
 
 @functools.lru_cache(_REMEMBERED_PROGRAMS)
-def _hash_classes(parts: frozenset[tuple[str, type]]) -> tuple[str, dict[str, str]]:
-    modules = {base.__module__ for _, cls in parts for base in cls.__mro__}
+def _hash_classes(parts: frozenset[tuple[str, type]]) -> _Code:
+    bases = {base for _, cls in parts for base in cls.__mro__}
+    names = sorted(place + cls.__name__ for place, cls in parts)
+    # Without its keyword, such a class would inherit transactions, and so be another program.
+    overriding = {base.__name__ for base in bases if any(map(is_declared, base.__bases__))}
     installed: dict[str, str | None] = {}
     try:
         with warnings.catch_warnings(action="ignore"):  # the import has shown them
-            trees = sorted(map(_canonical, _syntax_trees(modules, installed)))
+            trees = list(_syntax_trees({base.__module__ for base in bases}, installed))
+        as_written = _hash_trees(names, trees)
+        without_keyword = _hash_trees(names, trees) if _remove_keywords(trees, keep=overriding) else ""
     except (ImportError, OSError, SyntaxError, ValueError, RecursionError):
-        return "", {}
+        return _Code("", "", {})
     absent = {name: NOT_INSTALLED for name, path in installed.items() if path is None}
     packages = absent | package_versions(frozenset(filter(None, installed.values())))
-    names = sorted(place + cls.__name__ for place, cls in parts)
-    return xxhash.xxh3_64_hexdigest(ascii((names, trees)).encode())[:12], packages
+    return _Code(as_written, without_keyword, packages)
+
+
+def _hash_trees(names: list[str], trees: list[ast.Module]) -> str:
+    return xxhash.xxh3_64_hexdigest(ascii((names, sorted(map(_canonical, trees)))).encode())[:12]
+
+
+def _remove_keywords(trees: list[ast.Module], *, keep: set[str]) -> int:
+    """Take `transactional=False` from all classes but those with the names in `keep`, and return from how many."""
+    classes = [node for tree in trees for node in ast.walk(tree) if isinstance(node, ast.ClassDef)]
+    removed = 0
+    for definition in classes:
+        for keyword in list(definition.keywords):
+            match keyword:
+                case ast.keyword("transactional", ast.Constant(False)) if definition.name not in keep:
+                    definition.keywords.remove(keyword)
+                    removed += 1
+    return removed
 
 
 def _syntax_trees(roots: set[str], installed: dict[str, str | None]) -> Iterator[ast.Module]:

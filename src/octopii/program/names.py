@@ -35,9 +35,9 @@ class ProgramName(msgspec.Struct, frozen=True, order=True):
         return cls.parse(name + packages)
 
     @classmethod
-    def from_program(cls, program: Program) -> Self:
-        """Derive the name of a program that the user has not named."""
-        return cls.from_report("-".join((program.code, *program.runtime)), packages_digest(program.packages))
+    def from_program(cls, program: Program, code: str = "") -> Self:
+        """Derive the name of a program that the user has not named. `code` chooses another of its `codes`."""
+        return cls.from_report("-".join((code or program.code, *program.runtime)), packages_digest(program.packages))
 
     def __str__(self) -> str:
         return self.base + self.packages

@@ -7,7 +7,7 @@ from contextvars import ContextVar
 
 from octopii.machine_api.outbox import ACTIVE
 from octopii.state_machine import StateMachine
-from octopii.typed.leniency import is_creating
+from octopii.typed.leniency import has_class_checks, is_creating
 
 _KEYWORD = "octopii.transactional"
 """The class attribute that holds the keyword. It is no identifier, so it cannot collide with a name of the user."""
@@ -36,12 +36,37 @@ def class_key(cls: type, suffix: str = "") -> ClassKey:
 def declare(cls: type, transactional: object) -> None:
     """Record the keyword of a class; None inherits it. Raises `TypeError` for anything but a bool."""
     if transactional is None:
+        _require_one_inherited_choice(cls)
         return
     if not isinstance(transactional, bool):
         raise TypeError(f"{cls.__name__}: transactional has to be True or False, not {transactional!r}")
     if not transactional and has_replicated_base(cls):
         raise TypeError(f"{cls.__name__}: the commands of a Replicated class are transactions; remove the keyword")
     setattr(cls, _KEYWORD, transactional)
+
+
+def _require_one_inherited_choice(cls: type) -> None:
+    """Raise `TypeError` if the order of the bases alone would end the transactions that one of them asks for."""
+    transactional_base = next(filter(is_declared, cls.__bases__), None)
+    if transactional_base is not None and not is_declared(cls):
+        other_answer = "remove Replicated from its bases" if has_replicated_base(cls) else "transactional=False"
+        raise TypeError(
+            f"{cls.__name__} inherits transactions from {transactional_base.__name__}, and transactional=False from "
+            f"another base: write transactional=True after its bases, or {other_answer}"
+        )
+
+
+def require_choice(cls: type) -> None:
+    """Raise `TypeError` unless a class, or one of its bases, says what becomes of the changes of a failed command.
+
+    Either default would silently hurt somebody: a transfer relies on the undo, a count of failed logins on its absence.
+    """
+    if not hasattr(cls, _KEYWORD) and has_class_checks():
+        raise TypeError(
+            f"{cls.__name__} has to choose what a command that raises leaves behind: derive it from Replicated, which "
+            "undoes the command's changes, or write transactional=False after its bases, which keeps them. If the "
+            "class already has stored data, begin with transactional=False, under which its commands replay as they ran"
+        )
 
 
 def is_declared(cls: type) -> bool:
