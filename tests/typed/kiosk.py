@@ -82,3 +82,5 @@ class Kiosk(Base):
 
 
 ONCE_REJECTED = [Kiosk.call_base, Kiosk.store_order, Kiosk.store_page, Kiosk.return_page]
+ACCEPTED_TODAY = [method for method in ONCE_REJECTED if method.name != "store_order"]
+"""That command would store an enum member as text, which is refused again from cluster version 10 on."""

@@ -28,7 +28,7 @@ def failures_after_login(cls):
 
 
 def test_class_without_a_choice_is_refused_with_both_answers():
-    with pytest.raises(TypeError, match="Logins has to choose .* from Replicated, .* or write transactional=False"):
+    with pytest.raises(TypeError, match=r"Logins has to choose .* from Replicated, .* or write transactional=False"):
         Logins()
 
 
@@ -112,5 +112,5 @@ def test_undeclared_attribute_names_a_way_out_that_is_not_refused():
         def snapshot(self):
             return self.raw
 
-    with pytest.raises(TypeError, match="or derive from TypedStateMachine with transactional=False$"):
+    with pytest.raises(TypeError, match=r"or derive from TypedStateMachine with transactional=False$"):
         Raw()

@@ -1,4 +1,4 @@
-"""The state warns of a time that loses its zone, and of a member that becomes its plain value."""
+"""A class without transactions warns of a time that loses its zone, and of a member that becomes its plain value."""
 
 from datetime import UTC, datetime, timedelta, timezone
 from zoneinfo import ZoneInfo
@@ -44,7 +44,7 @@ class LocalMeeting:
     def __post_init__(self):
         self.at = self.at.astimezone(TOKYO)
 
-class App(TypedStateMachine, transactional=True):
+class App(TypedStateMachine, transactional=False):
     held: dict[int, {hint}]
 
     @command

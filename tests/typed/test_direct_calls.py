@@ -16,8 +16,8 @@ from octopii.machine_api.outbox import ACTIVE
 from octopii.replica.apply.results import command_error_result
 from octopii.state_machine import ClockDriver
 from octopii.typed.method import for_json
-from octopii.version import CLUSTER_VERSION, DIRECT_CALLS_VERSION
-from tests.typed.kiosk import ONCE_REJECTED, Kiosk, Order, Page, ShopError, SoldOut, Status
+from octopii.version import CLUSTER_VERSION, DIRECT_CALLS_VERSION, STRICT_KEYWORD_VERSION
+from tests.typed.kiosk import ACCEPTED_TODAY, Kiosk, Order, Page, ShopError, SoldOut, Status
 
 both_kinds = pytest.mark.parametrize("transactional", [True, False])
 
@@ -141,12 +141,20 @@ def test_a_generic_model_needs_no_type_arguments(hint):
     assert shop().run() == replicated(shop.run) == Page[int](items=[1])
 
 
-@pytest.mark.parametrize("method", ONCE_REJECTED, ids=lambda method: method.__name__)
+@pytest.mark.parametrize("method", ACCEPTED_TODAY, ids=lambda method: method.__name__)
 def test_a_rejection_becomes_a_success_only_with_the_cluster_version(method):
     """Release 1.4 has rejected these commands, so a replay does too."""
     assert getattr(Kiosk(), method.name)() == replicated(method) == replicated(method, DIRECT_CALLS_VERSION)
     with pytest.raises(TypeError):
         replicated(method, DIRECT_CALLS_VERSION - 1)
+
+
+def test_a_member_is_stored_as_its_value_only_between_two_cluster_versions():
+    for version in (DIRECT_CALLS_VERSION, STRICT_KEYWORD_VERSION - 1):
+        assert replicated(Kiosk.store_order, version) is None
+    for version in (DIRECT_CALLS_VERSION - 1, STRICT_KEYWORD_VERSION):
+        with pytest.raises(TypeError):
+            replicated(Kiosk.store_order, version)
 
 
 def test_a_command_works_only_above_other_decorators():
@@ -183,11 +191,10 @@ class WholeParcel(Parcel):
 
 
 @pytest.mark.parametrize("model", [Parcel, WholeParcel])
-@both_kinds
-def test_a_model_with_enum_values_stores_members_as_values(model, transactional):
+def test_a_model_with_enum_values_stores_members_as_values_without_transactions(model):
     """Otherwise a member that has restored a snapshot would have another state."""
 
-    class Depot(TypedStateMachine, transactional=transactional):
+    class Depot(TypedStateMachine, transactional=False):
         parcels: list[model]
 
         @command

@@ -1,4 +1,4 @@
-"""A `Replicated` class refuses the losses of which a `TypedStateMachine` only warns, and nothing else."""
+"""A `Replicated` class refuses the losses of which a class without transactions only warns, and nothing else."""
 
 import enum
 import itertools
@@ -211,10 +211,30 @@ def test_enum_member_that_would_become_text_is_refused():
     assert storing(Invoice, Invoice(status="open")).status == "open"
 
 
-def test_other_base_class_only_warns(fresh_log):
-    """Its programs have been released."""
-    assert storing(datetime, datetime(2027, 3, 1, tzinfo=BERLIN), TypedStateMachine).month == 2
-    assert "is stored as UTC" in fresh_log.text
+@pytest.mark.parametrize(
+    ("hint", "value"), [(datetime, datetime(2027, 3, 1, tzinfo=BERLIN)), (Invoice, Invoice())], ids=["zone", "enum"]
+)
+def test_keyword_refuses_the_same_losses(hint, value):
+    with pytest.raises(TypeError, match="would be stored as"):
+        storing(hint, value, TypedStateMachine)
+
+
+class Opening(TypedStateMachine, transactional=True):
+    start: datetime = datetime(2027, 3, 1, tzinfo=BERLIN)
+
+
+def test_keyword_accepts_a_zone_in_the_initial_state():
+    """Stored logs begin with that state."""
+    assert Opening().start.month == 2
+
+
+def test_keyword_accepts_a_zone_in_an_initial_state_that_a_command_creates():
+    class Calendar(Replicated):
+        @command
+        def first_month(self) -> int:
+            return Opening().start.month
+
+    assert Calendar().first_month() == 2
 
 
 def test_zone_in_the_initial_state_is_refused():

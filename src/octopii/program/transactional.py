@@ -5,7 +5,8 @@ in the log, it stays active. A class that takes the place of a named one counts 
 
 From cluster version 8 on, "<name>+Replicated" begins the strict checks of that base class, and "<name>-Replicated"
 ends them. In between, they also hold for a class without the base class, so that old and new code agree on each
-command.
+command. From cluster version 10 on, these names change nothing, because the keyword alone brings the strict checks.
+They are still logged, since a member does not know the version when it tells the others what it declares.
 """
 
 from collections.abc import Iterable

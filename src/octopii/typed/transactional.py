@@ -8,6 +8,7 @@ from contextvars import ContextVar
 from octopii.machine_api.outbox import ACTIVE
 from octopii.state_machine import StateMachine
 from octopii.typed.leniency import has_class_checks, is_creating
+from octopii.version import STRICT_KEYWORD_VERSION
 
 _KEYWORD = "octopii.transactional"
 """The class attribute that holds the keyword. It is no identifier, so it cannot collide with a name of the user."""
@@ -59,7 +60,7 @@ def _require_one_inherited_choice(cls: type) -> None:
 def require_choice(cls: type) -> None:
     """Raise `TypeError` unless a class, or one of its bases, says what becomes of the changes of a failed command.
 
-    Either default would silently hurt somebody: a transfer relies on the undo, a count of failed logins on its absence.
+    Either default would silently hurt somebody: a transfer needs the undo, and a count of failed logins its absence.
     """
     if not hasattr(cls, _KEYWORD) and has_class_checks():
         raise TypeError(
@@ -86,6 +87,10 @@ def refuses_losses(cls: type) -> bool:
         return is_creating() and has_replicated_base(cls)
     in_effect = outbox.environment.transactional
     refuses = has_replicated_base(cls) if in_effect is None else class_key(cls, REPLICATED) in in_effect
+    # The keyword leaves the initial state alone, also that of an instance which a command creates. Stored logs begin
+    # with that state, and a class that could not be created any more could not open them.
+    if not refuses and outbox.environment.cluster_version >= STRICT_KEYWORD_VERSION and not is_creating():
+        refuses = is_declared(cls) if in_effect is None else in_effect.get(class_key(cls), False)
     return refuses and not RUNS_RESTORE.get()
 
 

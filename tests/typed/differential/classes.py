@@ -120,7 +120,7 @@ def generate_class(rng, seed, *, transactional):
     }
     for name, kind in kinds.items():
         body |= generate_methods(name, kind)
-    keywords = {"transactional": True} if transactional else {}
+    keywords = {"transactional": transactional}
     return types.new_class("Shop", (TypedStateMachine,), keywords, lambda namespace: namespace.update(body)), kinds
 
 

@@ -20,7 +20,7 @@ from octopii.typed.evolution.plain import decode_untyped
 from octopii.typed.evolution.shapes import Shape, shape_with_records
 from octopii.typed.evolution.stored_values import has_slot, slots, visit_encoded
 from octopii.typed.leniency import warn_once
-from octopii.typed.transactional import has_replicated_base
+from octopii.typed.transactional import has_replicated_base, is_declared
 
 SAME_CODE = ContextVar("same_code", default=False)
 """Whether a node restores a snapshot of its own code. An error could then keep a whole cluster from restarting.
@@ -28,15 +28,20 @@ SAME_CODE = ContextVar("same_code", default=False)
 Code whose source cannot be read counts as the same, unless the program has another name.
 """
 
+STRICT_DEPLOY = ContextVar("strict_deploy", default=False)
+"""Whether a deploy loads the snapshot, and its cluster version gives the strict checks to `transactional=True`."""
+
 
 def report_overwrites(where: str, owner: type, codec: Codec, stored: msgspec.Raw, decoded: Any) -> None:
     """Compare a block of a snapshot with what it was decoded to. `where` names the field, and `owner` is its class.
 
-    Raises `ValueError` for a `Replicated` class unless the snapshot is of the `SAME_CODE`, and otherwise warns.
+    Raises `ValueError` for a `Replicated` class unless the snapshot is of the `SAME_CODE`, and for any transactional
+    class in a `STRICT_DEPLOY`. Otherwise it warns.
     """
+    is_strict = has_replicated_base(owner) or (is_declared(owner) and STRICT_DEPLOY.get())
     for cls, name in _find_overwrites(codec, stored, decoded):
         advice = "Let it set the field only while that has its default, or declare a derived field with compare=False"
-        if has_replicated_base(owner) and not SAME_CODE.get():
+        if is_strict and not SAME_CODE.get():
             raise ValueError(
                 f"{where}: {cls.__name__}.__post_init__ would overwrite stored values of {name}. {advice}. If you want "
                 "the new values, store them with a @migrates method"
