@@ -97,10 +97,10 @@ def active_programs(cluster):
 
 
 @contextlib.contextmanager
-def old_cluster(directory, old, *options):
+def old_cluster(directory, old, *options, has_member_list=False):
     """Run three nodes of 1.8 with an archive, and write to them after their last snapshot."""
     extra = (*MACHINE, "--archive", directory / "archive", *options)
-    with contextlib.closing(Servers(directory, extra=extra)) as cluster:
+    with contextlib.closing(Servers(directory, extra=extra, has_member_list=has_member_list)) as cluster:
         spawn_all(cluster, old)
 
         def has_uploaded_snapshot():
@@ -157,7 +157,7 @@ def test_a_rolling_upgrade_is_no_deploy(tmp_path, old, new):
 
 def test_a_member_with_an_empty_disk_serves_under_the_name_without_the_keyword(tmp_path, select, new):
     """Nothing on that disk tells it the name."""
-    with old_cluster(tmp_path, select(UNEDITED, is_old=True)) as cluster:
+    with old_cluster(tmp_path, select(UNEDITED, is_old=True), has_member_list=True) as cluster:
         kill_all(cluster)
         shutil.rmtree(tmp_path / "node-3")
         spawn_all(cluster, new)
@@ -194,7 +194,7 @@ def test_the_archive_is_restored(killed, new, tmp_path):
 
 def test_the_unedited_class_is_refused_with_the_edit(killed, select):
     ran = octopii("state", killed / "archive", *MACHINE, environment=select(UNEDITED))
-    assert "has stored data, begin with transactional=False" in one_line(ran)
+    assert "write transactional=False" in one_line(ran)
 
 
 def test_a_class_with_transactions_is_another_program(killed, select):

@@ -28,7 +28,9 @@ def failures_after_login(cls):
 
 
 def test_class_without_a_choice_is_refused_with_both_answers():
-    with pytest.raises(TypeError, match=r"Logins has to choose .* from Replicated, .* or write transactional=False"):
+    with pytest.raises(
+        TypeError, match=r"Logins has to choose .* write transactional=False .* or derive it from Replicated"
+    ):
         Logins()
 
 

@@ -64,9 +64,9 @@ def require_choice(cls: type) -> None:
     """
     if not hasattr(cls, _KEYWORD) and has_class_checks():
         raise TypeError(
-            f"{cls.__name__} has to choose what a command that raises leaves behind: derive it from Replicated, which "
-            "undoes the command's changes, or write transactional=False after its bases, which keeps them. If the "
-            "class already has stored data, begin with transactional=False, under which its commands replay as they ran"
+            f"{cls.__name__} has to choose what a command that raises leaves behind: write transactional=False after "
+            "its bases to keep the command's changes, or derive it from Replicated to undo them. If the class has "
+            "stored data, begin with the keyword, with which it stays the same program"
         )
 
 
