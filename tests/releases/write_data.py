@@ -29,7 +29,7 @@ from pathlib import Path
 from unittest import mock
 
 from octopii import BlockingClient, OctopiiRuntime
-from octopii.walrus import Walrus
+from octopii.walrus import StrictlyAtOnce, Walrus
 from tests.releases.all_programs import HAS_1_2, HAS_1_4, PROGRAMS
 from tests.releases.commits import MissingHistory, check_history, unpack_source
 from tests.releases.programs import IS_0_1, ROUNDS, VERSION, read_log, write_log
@@ -140,7 +140,7 @@ def write_one(name, ending, directory):
     elif name in WRITERS:
         WRITERS[name](Path(directory), ending)
     elif name == "log":
-        with Walrus(Path(directory, "log"), block_bytes=512, segment_blocks=16) as log:
+        with Walrus(Path(directory, "log"), consistency=StrictlyAtOnce(), block_bytes=512, segment_blocks=16) as log:
             write_log(log)
             finish(read_log(log), Path(directory), ending)
     else:
