@@ -255,6 +255,19 @@ def test_a_later_migration_has_to_choose_too(old, step):
         seen(old, step, options="", fields=ORDERS)
 
 
+@pytest.mark.parametrize(
+    ("old", "step"),
+    [
+        (ORDERS, (MEMBERS, "state['orders'] = {number: x.name for number, x in state['orders'].items()}")),
+        (TEXTS, ("", "state['orders'] = {number: x.upper() for number, x in state['orders'].items()}")),
+    ],
+)
+def test_a_later_migration_has_to_choose_if_it_gets_names_as_plain_text(old, step):
+    with pytest.raises(ValueError, match=r"App\.step2\(\) .* enums=\[Status\]"):
+        seen(old, step, options="", fields=ORDERS)
+    assert seen(old, step, options=NAMES, fields=ORDERS) == AS_NAMES
+
+
 def test_a_migration_after_the_last_enum_has_gone_needs_no_choice():
     step = (MEMBERS, "state['orders'] = {number: x.value for number, x in state['orders'].items()}")
     assert seen(ORDERS, step, options="", fields=TEXTS) == "{1: 'open', 2: 'paid'}"

@@ -10,10 +10,11 @@ from functools import cache
 import pytest
 
 from octopii import TypedStateMachine, command, migrates
+from octopii.sim.filesystem import survive_all
 from octopii.testing import migrate_state
 from tests.replica.deploy.precopies import Rollout, program, typed
 from tests.replica.deploy.rollouts import active, restart, roll, start
-from tests.replica.deploys import halted, result, running
+from tests.replica.deploys import deploy, halted, result, running
 
 
 class Status(enum.StrEnum):
@@ -68,6 +69,24 @@ def test_a_deploy_stops_until_the_migration_has_chosen(members, rolling_deploys,
     assert 'add enums=[Status] to its @migrates to get members, or enums="names"' in halted(cluster)[members]
     assert not roll(cluster, "c", keeping(wanted, enums=enums))
     assert stored(cluster) == [[Status.PAID]] * members
+
+
+def test_a_migration_has_to_choose_after_an_upgrade_and_a_kill():
+    """The snapshot of the stop before the upgrade would let it run without a choice."""
+    cluster = running(Shop, cluster_version=9, code="a")
+    store(cluster, *Status)
+    deploy(cluster, 1, Shop, code="a")
+    cluster.nodes[1].crash(survive_all)
+    deploy(cluster, 1, keeping("PAID", enums=None), code="b")
+    assert "add enums=[Status] to its @migrates" in halted(cluster)[1]
+
+
+def test_a_migration_of_an_old_snapshot_warns_that_it_has_not_chosen(caplog):
+    cluster = running(Shop, cluster_version=9, code="a")
+    store(cluster, *Status)
+    deploy(cluster, 1, keeping("PAID", enums=None), code="b")
+    assert stored(cluster) == [[Status.PAID]]
+    assert "keep() gets the enums of this old snapshot as names; if it is a new migration, add enums=" in caplog.text
 
 
 @pytest.mark.slow_variants

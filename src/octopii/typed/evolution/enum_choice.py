@@ -47,13 +47,19 @@ def choice_advice(names: Iterable[str]) -> str:
     )
 
 
-def find_enum_names(state: dict[str, Any]) -> set[str]:
-    """Return the names of the enums whose members are in a state, in either form."""
+def find_enum_names(state: dict[str, Any], ends: Sequence[Fields]) -> set[str]:
+    """Return the names of the enums whose members are in a state, in either form.
+
+    `ends` are the types before and after the chain. A migration may have returned a name of their enums as plain text.
+    """
     found = set[str]()
+    known = find_enums(shape for fields in ends for shape in fields.values())
 
     def note(value: Any, _path: Path) -> Any:
         if node := _enum_of(_as_names(value)):
             found.add(node.name)
+        elif type(value) is str:
+            found.update(each.name for each in known if value in each.members)
         return value
 
     _map_values(note, state, ())
