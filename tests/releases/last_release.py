@@ -78,8 +78,18 @@ MOVED_IMPORTS = (
 No test could run without these files. Empty this when you add a release to `COMMITS`."""
 
 WITHOUT_CHOICE = re.compile(r"(class \w+\((?:[\w.]+, )*(?:octopii\.)?TypedStateMachine(?:, [\w.\[\]]+)*)\)")
-"""The head of a class, also within a string, that gets `transactional=False` as the upgrade demands. Remove this when
-you add a release to `COMMITS`."""
+"""The head of a class, also within a string, that gets `transactional=False` as the upgrade demands. Remove this and
+`GENERATED_CLASSES` when you add a release to `COMMITS`."""
+
+GENERATED_CLASSES = (
+    ("tests/cli/test_check.py", '(", transactional=True", "")', '("transactional=True", "transactional=False")'),
+    (
+        "tests/typed/differential/classes.py",
+        '{"transactional": True} if transactional else {}',
+        '{"transactional": transactional}',
+    ),
+)
+"""Files that build such a class in another way, with the old text and the new one."""
 
 OPTIONS = ("-n", "3", "--dist=worksteal", "-m", "not heavy", "--randomly-seed=1", "--timeout=900", *LEFT_OUT)
 """The arguments of the command come later, and so override these options."""
@@ -116,6 +126,13 @@ def add_keyword(directory):
     for path in directory.rglob("*.py"):
         text = path.read_text(encoding="utf-8")
         path.write_text(WITHOUT_CHOICE.sub(r"\1, transactional=False)", text), encoding="utf-8")
+
+
+def add_keyword_to_generated(directory):
+    """Make the edits of `GENERATED_CLASSES` in the release's files."""
+    for name, old, new in GENERATED_CLASSES:
+        text = (directory / name).read_text(encoding="utf-8")
+        (directory / name).write_text(text.replace(old, new), encoding="utf-8")
 
 
 def find_files(directory, *patterns):
@@ -164,6 +181,7 @@ def main(arguments):
         (directory / "src").mkdir()  # a test of the Dockerfile checks that all that it copies exists
         follow_moves(directory)
         add_keyword(directory)
+        add_keyword_to_generated(directory)
         check_installation(directory, ROOT / "src")
         print(f"running the tests of release {LAST_RELEASE} against {ROOT / 'src'}", flush=True)
         return run_tests(directory, SELECTION, [*OPTIONS, *arguments], PUBLIC_SELECTION)
