@@ -69,6 +69,8 @@ LEFT_OUT = (
     # never awaited, and the warning about those fails whichever test comes next.
     "--deselect=tests/client/api/test_elections.py::test_a_plain_function_may_need_the_loop",
     "--deselect=tests/client/api/test_elections.py::test_a_plain_function_that_needs_the_loop_is_not_repeated_silently",
+    # It commits on a second thread, which the changelog names as a break. It then keeps the turn from later tests.
+    "--deselect=tests/sql/test_locking.py::test_a_holder_that_has_lost_its_turn_is_validated",
 )
 
 MOVED_IMPORTS = (
