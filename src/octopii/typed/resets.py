@@ -6,41 +6,63 @@ stands for the earlier one: the same key of a dict, the same field, or the same 
 is removed in one place and added in another may be a different one, as in a bounded deque, and does not count.
 
 The answer decides the result of a command. So it depends only on the values and on the command's writes, and never on
-whether two immutable values are one object, which differs between a restored replica and a live one.
+whether two immutable values are one object, which differs between a restored replica and a live one. Nor does it use
+the `==` of a record, which may skip fields or compare identities.
 """
 
+import copy
 import functools
 from collections import Counter, deque
-from collections.abc import Hashable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
+from decimal import Decimal
 from types import GenericAlias
 from typing import Any, Final
 
-from msgspec import UNSET
+from msgspec import UNSET, Raw
 
 from octopii.typed.commands import Lacking
-from octopii.typed.encoding.layouts import find_layout
+from octopii.typed.encoding.layouts import ObjectLayout, find_layout
 from octopii.typed.encoding.records import Record
 from octopii.typed.encoding.sorted_sets import SCALARS
 from octopii.typed.evolution.shapes import shape_with_records
 from octopii.typed.fields.values import plain_class
+from octopii.typed.local_errors import is_local_error
 from octopii.typed.method import Method
+from octopii.typed.tracking.adoption import is_mutable
 from octopii.typed.tracking.compact import CompactNode
 from octopii.typed.tracking.dicts import DictNode
-from octopii.typed.tracking.nodes import MISSING, Step, Tracker, find_node
+from octopii.typed.tracking.nodes import MISSING, Step, Tracker, encode, find_node
 from octopii.typed.tracking.records import RecordNode
 from octopii.typed.tracking.sequences import SequenceNode
 
+_NAN: Final = object()
+"""Stands for NaN, which equals nothing."""
 
-class LackingField:
-    """An optional field of a record within a command's parameters."""
+_STORED_BESIDE_FIELDS: Final = frozenset({"__pydantic_extra__", "__pydantic_private__"})
+"""The attributes in which a model keeps further values."""
 
-    def __init__(self, record: Record, name: str) -> None:
+
+def find_resets(method: Method[..., Any], arguments: Raw, lacking: Lacking, tracker: Tracker) -> list[str]:
+    """Return the lacking fields that the running command has reset, as "Record.field"."""
+    writes = _Writes(tracker)
+    # The command may have changed the arguments that it got, so they are decoded again.
+    decode = functools.partial(method._arguments.codec.decode, arguments)
+    fields = [_LackingField(record, name, decode) for record, name in _find_fields(method, lacking)]
+    return sorted({field.label for field in fields if field.is_reset(writes)})
+
+
+class _LackingField:
+    """An optional field of a record within the arguments of one call."""
+
+    def __init__(self, record: Record, name: str, decode_arguments: Callable[[], Any]) -> None:
         self.label: Final = f"{record.cls.__name__}.{name}"
         self._record, self._name = record, name
+        self._decode_arguments = decode_arguments
+        self._has_post_init = hasattr(record.cls, "__post_init__") or hasattr(record.cls, "__attrs_post_init__")
         self._is_typed_dict = issubclass(record.cls, dict)
         self._make_default = record.default_factories().get(name, lambda: UNSET)
 
-    def is_reset(self, writes: "Writes") -> bool:
+    def is_reset(self, writes: "_Writes") -> bool:
         """Whether the command has put a record with the default in the place of one with another value."""
         return any(self._is_lost_in_slots(*each) for each in writes.slots) or any(
             self._is_lost_in_sequence(*each) for each in writes.sequences.values()
@@ -77,7 +99,7 @@ class LackingField:
         """Compare a value with the one that has taken its place."""
         if type(old) in SCALARS or find_node(new) is not None:  # a value that has a node has only moved
             return False
-        if self._is_record(old) and self._is_record(new) and self._uses_field(old) and not self._uses_field(new):
+        if self._is_record(old) and self._is_record(new) and self._has_lost_field(old, new):
             return True
         pairs: Iterable[tuple[Any, Any]]
         if _is_sequence(old) and _is_sequence(new):
@@ -91,6 +113,18 @@ class LackingField:
             if self._is_lost(earlier_part, present_part):
                 return True
         return False
+
+    def _has_lost_field(self, old: Any, new: Any) -> bool:
+        value = self._read(new)
+        if value == self._read(old) or not self._uses_field(old):
+            return False
+        # The command may have changed the other fields from which `__post_init__` has filled in this one.
+        return not self._uses_field(new) or value in self._received_values
+
+    @functools.cached_property
+    def _received_values(self) -> set[Hashable]:
+        """What the records in the arguments have in the field."""
+        return set(map(self._read, self._records_in(self._decode_arguments())))
 
     def _is_lost_in_any_order(self, old: Any, new: Any) -> bool:
         """Whether fewer records use the field, and one with the default has appeared. Removing one is no reset."""
@@ -122,23 +156,31 @@ class LackingField:
         return isinstance(value, self._record.cls)
 
     def _uses_field(self, record: Any) -> bool:
-        value = record.get(self._name, UNSET) if self._is_typed_dict else getattr(record, self._name, UNSET)
-        return bool(value != self._make_default())
+        """Whether the record would come back from the caller with another value in the field."""
+        if not self._has_post_init:
+            return self._read(record) != _by_value(self._make_default())
+        # `__post_init__` may replace the default, also with a value that it derives from the other fields.
+        others = {name: value for name, value in self._record.read_stand_in(record).items() if name != self._name}
+        try:
+            returned = self._record.build(copy.deepcopy(others))
+        except Exception as error:
+            if is_local_error(error):
+                raise
+            return True  # the record is valid only with its value
+        return self._read(record) != self._read(returned)
+
+    def _read(self, record: Any) -> Hashable:
+        return _by_value(record.get(self._name, UNSET) if self._is_typed_dict else getattr(record, self._name, UNSET))
 
 
 @functools.lru_cache
-def find_fields(method: Method[..., Any], names: Lacking) -> list[LackingField]:
+def _find_fields(method: Method[..., Any], names: Lacking) -> list[tuple[Record, str]]:
     """Return the fields within a method's parameters, given the name of each record and of its field."""
     records = shape_with_records(GenericAlias(tuple, tuple(method.parameters.values())))[1].values()
-    return [
-        LackingField(record, field)
-        for record in records
-        for field in record.hints
-        if (record.cls.__name__, field) in names
-    ]
+    return [(record, field) for record in records for field in record.hints if (record.cls.__name__, field) in names]
 
 
-class Writes:
+class _Writes:
     """What the running command has overwritten. Only the journal knows that of immutable values too."""
 
     def __init__(self, tracker: Tracker) -> None:
@@ -210,13 +252,32 @@ def _identities(values: Iterable[Any]) -> set[Hashable]:
 
 def _identity(value: Any) -> Hashable:
     """Return what stays the same when a value moves. An immutable value may be copied on its way."""
-    if find_node(value) is not None:
+    if find_node(value) is not None or is_mutable(value):
         return id(value)
+    return (_by_value(value),)
+
+
+def _by_value(value: object) -> Hashable:
+    """Return a key that is equal for a value and its copy, also for NaN, and that covers every field of a record."""
+    if type(value) in SCALARS:
+        is_nan = value.is_nan() if isinstance(value, Decimal) else value != value
+        return _NAN if is_nan else value
+    if isinstance(value, list | deque | tuple):
+        return tuple(map(_by_value, value))
+    if isinstance(value, dict):
+        return frozenset(map(_by_value, value.items()))
+    if isinstance(value, set | frozenset):
+        return frozenset(map(_by_value, value))
+    if isinstance(layout := find_layout(plain_class(value)), ObjectLayout):
+        names = *layout.names, *_STORED_BESIDE_FIELDS.intersection(layout.bookkeeping)
+        return layout.cls, *(_by_value(getattr(value, name, UNSET)) for name in names)
+    if isinstance(value, bytearray):
+        return bytes(value)
     try:
         hash(value)
-    except TypeError:
-        return id(value)
-    return (value,)
+    except TypeError:  # such as a secret that holds a list
+        return encode(value)
+    return value
 
 
 def _is_sequence(value: Any) -> bool:
