@@ -203,6 +203,68 @@ def test_a_class_with_transactions_is_another_program(killed, select):
     assert "--accept-replay" in one_line(ran)
 
 
+MIXED = """
+from octopii import CommandError, Replicated, TypedStateMachine, command, query
+
+class Counter(TypedStateMachine{keyword}):
+    failures: int = 0
+
+    @command
+    def log_in(self) -> int:
+        self.failures += 1
+        return self.failures
+
+    @command
+    def fail(self) -> None:
+        self.failures += 10
+        raise CommandError("wrong password")
+
+class Base(TypedStateMachine, transactional=True):
+    pass
+
+class Logins(Counter, {base}):
+    pass
+"""
+
+
+@pytest.mark.parametrize("base", ["Replicated", "Base"])
+@pytest.mark.parametrize(("old_keyword", "kept"), [("", 0), (", transactional=False", 10)], ids=["without", "with"])
+def test_a_killed_class_replays_as_it_ran_if_its_mixin_has_the_keyword(tmp_path, select, base, old_keyword, kept):
+    """In release 1.8, the keyword of the first base ended the transactions of the second."""
+
+    def fail():
+        with BlockingClient(cluster.cluster, timeout=TIMEOUT_SECONDS) as client, pytest.raises(CommandError):
+            client.propose(encode(["fail", []]))
+
+    with contextlib.closing(Servers(tmp_path, 1, extra=MACHINE)) as cluster:
+        spawn_all(cluster, select(MIXED.format(keyword=old_keyword, base=base), is_old=True))
+        fail()
+        kill_all(cluster)
+        spawn_all(cluster, select(MIXED.format(keyword=", transactional=False", base=base)))
+        assert log_in(cluster) == kept + 1
+        fail()
+        assert log_in(cluster) == kept + 2
+
+
+@pytest.mark.parametrize("way_out", ["deploy under 1.8", "clean stop"])
+def test_a_second_keyword_is_an_ordinary_edit(tmp_path, select, way_out):
+    """The second hash lacks all of the keywords, so it is not that of a program which had one of them."""
+    source = "class Other(TypedStateMachine, transactional=False):\n    pass\n"
+    with old_cluster(tmp_path, select(UNEDITED + source, is_old=True)) as cluster:
+        if way_out == "clean stop":
+            for server in cluster.servers.values():
+                server.process.send_signal(signal.SIGTERM)
+            for server in cluster.servers.values():
+                server.wait_for_exit()
+        else:
+            for node_id in cluster.servers:
+                start(cluster, node_id, select(EDITED + source, is_old=True))
+                cluster.wait_until_all_ready()
+            kill_all(cluster)
+        spawn_all(cluster, select(EDITED + source))
+        assert fail_login(cluster) == FAILURES + 1
+
+
 ZONED = """
 from datetime import UTC, datetime
 from zoneinfo import ZoneInfo

@@ -69,15 +69,38 @@ def test_caller_needs_no_choice():
         Counting().apply(Logins.log_in.encode())
 
 
-def test_keyword_of_a_base_does_not_silently_override_replicated():
-    with pytest.raises(TypeError, match="write transactional=True after its bases, or remove Replicated"):
+class Base(TypedStateMachine, transactional=True):
+    pass
 
-        class Both(Counting, Replicated):
-            pass
+
+class Overriding(Logins, Base, transactional=False):
+    pass
+
+
+@pytest.mark.parametrize("base", [Replicated, Base])
+def test_keyword_of_one_base_does_not_end_the_transactions_of_another(base):
+    class Both(Counting, base):
+        pass
+
+    assert failures_after_login(Both) == 0
 
 
 def test_class_with_both_choices_among_its_bases_may_name_its_own():
-    class Both(Counting, Replicated, transactional=True):
+    class Both(Counting, Base, transactional=False):
+        pass
+
+    assert failures_after_login(Both) == 1
+
+
+def test_keyword_that_ends_the_transactions_of_a_base_is_inherited():
+    class Branch(Overriding, Base):
+        pass
+
+    assert failures_after_login(Branch) == 1
+
+
+def test_replicated_class_is_transactional_whatever_its_other_bases_say():
+    class Both(Overriding, Replicated):
         pass
 
     assert failures_after_login(Both) == 0

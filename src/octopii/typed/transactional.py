@@ -13,6 +13,9 @@ from octopii.version import STRICT_KEYWORD_VERSION
 _KEYWORD = "octopii.transactional"
 """The class attribute that holds the keyword. It is no identifier, so it cannot collide with a name of the user."""
 
+_HAS_CHOSEN = "octopii.has_chosen"
+"""The class attribute of a class that has the keyword with either value."""
+
 REPLICATED = "+Replicated"
 """Is the class attribute of that base class. After the name of a class, it stands for that class's strict checks."""
 
@@ -37,24 +40,18 @@ def class_key(cls: type, suffix: str = "") -> ClassKey:
 def declare(cls: type, transactional: object) -> None:
     """Record the keyword of a class; None inherits it. Raises `TypeError` for anything but a bool."""
     if transactional is None:
-        _require_one_inherited_choice(cls)
+        if has_replicated_base(cls):  # an earlier base may have ended the transactions of its own bases
+            setattr(cls, _KEYWORD, True)
         return
     if not isinstance(transactional, bool):
         raise TypeError(f"{cls.__name__}: transactional has to be True or False, not {transactional!r}")
     if not transactional and has_replicated_base(cls):
         raise TypeError(f"{cls.__name__}: the commands of a Replicated class are transactions; remove the keyword")
-    setattr(cls, _KEYWORD, transactional)
-
-
-def _require_one_inherited_choice(cls: type) -> None:
-    """Raise `TypeError` if the order of the bases alone would end the transactions that one of them asks for."""
-    transactional_base = next(filter(is_declared, cls.__bases__), None)
-    if transactional_base is not None and not is_declared(cls):
-        other_answer = "remove Replicated from its bases" if has_replicated_base(cls) else "transactional=False"
-        raise TypeError(
-            f"{cls.__name__} inherits transactions from {transactional_base.__name__}, and transactional=False from "
-            f"another base: write transactional=True after its bases, or {other_answer}"
-        )
+    setattr(cls, _HAS_CHOSEN, True)
+    # A False with nothing to override only answers `require_choice`. The program counts as the same code without it
+    # (program/code_hash.py), so it must not hide the True that a subclass gets from another base.
+    if transactional or is_declared(cls):
+        setattr(cls, _KEYWORD, transactional)
 
 
 def require_choice(cls: type) -> None:
@@ -62,11 +59,12 @@ def require_choice(cls: type) -> None:
 
     Either default would silently hurt somebody: a transfer needs the undo, and a count of failed logins its absence.
     """
-    if not hasattr(cls, _KEYWORD) and has_class_checks():
+    if not hasattr(cls, _HAS_CHOSEN) and has_class_checks():
         raise TypeError(
             f"{cls.__name__} has to choose what a command that raises leaves behind: write transactional=False after "
             "its bases to keep the command's changes, or derive it from Replicated to undo them. If the class has "
-            "stored data, begin with the keyword, with which it stays the same program"
+            "stored data, begin with the keyword. It then stays the same program, unless another of its classes "
+            "already had transactional=False: then deploy the edit under release 1.8, or stop all nodes cleanly first"
         )
 
 
