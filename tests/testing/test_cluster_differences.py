@@ -9,6 +9,8 @@ from octopii.testing import cluster
 pytestmark = pytest.mark.integration
 
 HEAD = """
+import copy
+import json
 import threading
 from pathlib import Path
 from unittest import mock
@@ -19,6 +21,13 @@ from tests.support.waiting import wait_until
 
 def price():
     return 1
+
+def has_halted(node):
+    return node._thread.run_on_driver(lambda driver: driver.replica.availability.failure is not None)
+
+def is_plain(status):
+    copies = [copy.copy(status), copy.deepcopy(status), status.copy(), json.loads(json.dumps(status))]
+    return all(type(each) is dict and each == status for each in copies)
 
 class Shop(Replicated):
     orders: list[str]
@@ -73,6 +82,7 @@ def run(tmp_path, monkeypatch, capsys):
         "cluster.kill(3); call(Shop.order)",
         "cluster.pause(3); call(Shop.order)",
         "octopii_cluster(Shop).client.call(Shop.order)",
+        "call(Shop.order); wait_until(lambda: has_halted(cluster.nodes[2])); cluster.nodes[2].status['applied_index']",
     ],
 )
 def test_a_stored_uuid_fails_the_test(run, body):
@@ -94,6 +104,11 @@ CORRECT = {
     "closed": "call(Shop.buy); cluster.close()",
     "halted cluster": "with pytest.raises(OctopiiError): call(Shop.load)",
     "expected difference": "call(Shop.order); wait_until(lambda: cluster.nodes[2].status['failure'])",
+    "halt seen with get": "call(Shop.order); wait_until(lambda: cluster.nodes[2].status.get('failure'))",
+    "status as plain data": (
+        "call(Shop.order); node = cluster.nodes[2]; wait_until(lambda: node.status['failure']); "
+        "assert is_plain(node.status)"
+    ),
 }
 
 
