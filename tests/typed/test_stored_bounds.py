@@ -8,6 +8,7 @@ from collections import Counter, OrderedDict, defaultdict, deque
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from decimal import Decimal
+from types import SimpleNamespace
 from typing import Annotated, Literal, NamedTuple, TypedDict
 
 import annotated_types
@@ -494,7 +495,70 @@ def test_bounds_of_annotated_types_need_pydantic(monkeypatch):
         count: Annotated[int, annotated_types.Ge(0)] = 0
 
     monkeypatch.setitem(sys.modules, "pydantic", None)
-    with pytest.raises(TypeError, match=r"Stock\.count has bounds .*: install pydantic, or use msgspec\.Meta"):
+    with pytest.raises(TypeError, match=r"Stock\.count has bounds .*: install pydantic 2, or use msgspec\.Meta"):
         Stock()
     monkeypatch.undo()
     assert Stock().count == 0
+
+
+def test_bounds_need_a_pydantic_that_can_check_them(monkeypatch):
+    """Release 1 of pydantic has no `TypeAdapter`."""
+
+    class Stock(Replicated):
+        count: Annotated[int, annotated_types.Ge(0)] = 0
+
+    monkeypatch.setitem(sys.modules, "pydantic", SimpleNamespace(Field=Field))
+    with pytest.raises(TypeError, match=r"Stock\.count has bounds .*: install pydantic 2"):
+        Stock()
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "self.log.append('x')",
+        "self.notes[1] = ['x']",
+        "self.count += 1",
+        "self.counts['a'] = 1",
+        "self.accounts[1].balance += 1",
+        "self.accounts[1].name = 'x'",
+        "self.accounts[2] = Account(5)",
+        "del self.accounts[1]",
+        "self.customers[1].balance += 1",
+    ],
+)
+def test_command_that_plainly_breaks_no_bound_keeps_the_quick_commit(text, monkeypatch):
+    class Bank(Replicated):
+        log: list[str]
+        notes: dict[int, list[str]]
+        count: NonNegativeInt = 0
+        counts: dict[str, NonNegativeInt]
+        accounts: dict[int, Account] = {1: Account(1)}
+        customers: dict[int, Customer] = {1: Customer(1)}
+
+        @command
+        def change(self) -> None:
+            statements(text)(self)
+
+    bank, full_commits = Bank(), []
+    monkeypatch.setattr(TrackedState, "commit_after", lambda *args: full_commits.append(args))
+    bank.change()
+    assert not full_commits
+
+
+@dataclass
+class Price:
+    amount: pydantic.PositiveFloat
+
+
+@pytest.mark.parametrize(
+    ("hint", "text"),
+    [
+        (Price, "self.value[1] = Price(-1)"),
+        (Account, "self.value[1] = account = Account(1); account.balance = -1"),
+    ],
+    ids=["converted", "changed later"],
+)
+def test_new_record_is_checked_as_it_is_committed(hint, text):
+    _, run = holding(dict[int, hint], {})
+    with pytest.raises(TypeError, match=BROKEN):
+        run(statements(text))

@@ -120,15 +120,15 @@ def _may_convert_afterwards(item: Any) -> bool:
 def bounds_check(options: list[tuple[Any, dict[str, Any]]], where: str) -> Callable[[Any], bool] | None:
     """Return whether a value meets none of these types with their bounds. None if pydantic cannot check them.
 
-    Raises `TypeError` without pydantic: this member would apply a command that fails on the members that have it.
+    Raises `TypeError` without pydantic 2: this member would apply a command that fails on the members that have it.
     """
     try:
-        import pydantic
+        from pydantic import Field, TypeAdapter  # noqa: F401  (release 1 lacks the latter)
     except ImportError:  # the bounds are those of `annotated_types`
         raise TypeError(
-            f"{where} has bounds that only pydantic can check: install pydantic, or use msgspec.Meta in their place"
+            f"{where} has bounds that only pydantic can check: install pydantic 2, or use msgspec.Meta in their place"
         ) from None
-    hints = tuple(annotate(hint, [pydantic.Field(**bounds)] if bounds else []) for hint, bounds in options)
+    hints = tuple(annotate(hint, [Field(**bounds)] if bounds else []) for hint, bounds in options)
     adapters = _create_adapters(Union[hints])  # noqa: UP007
     return (lambda value: bool(_validate(adapters, value).broken_bound)) if adapters else None
 

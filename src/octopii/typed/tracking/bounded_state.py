@@ -8,19 +8,22 @@ each value that a write has added counts, and each one that it has removed count
 The rule uses only values, and not the identity of immutable ones, so a restored member decides like a live one.
 """
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable
 from functools import partial
 from typing import Any
 
 from octopii.machine_api.outbox import ACTIVE
 from octopii.state_machine import Clock
+from octopii.typed.encoding.layouts import ObjectLayout
 from octopii.typed.encoding.sorted_sets import SCALARS
 from octopii.typed.fields.bounds import Bound, Breach, Members, Part, StateBounds, find_breaches
 from octopii.typed.fields.values import DeclaredType, plain_class
 from octopii.typed.leniency import is_creating
 from octopii.typed.tracking.compact import undo_final_write
+from octopii.typed.tracking.dicts import DictNode
 from octopii.typed.tracking.nodes import MISSING, Node, Step, Tracker, find_node
+from octopii.typed.tracking.records import RecordNode
 from octopii.typed.tracking.state import TrackedState
 from octopii.typed.transactional import RUNS_RESTORE
 from octopii.version import STORED_BOUNDS_VERSION
@@ -46,19 +49,39 @@ class BoundedState(TrackedState):
 
     def _run_and_commit(self, function: Callable[[Any], Any], argument: Any) -> Any:
         result = function(argument)
-        if self._checks_bounds():
-            self.commit_after(lambda: None)
+        if self._may_have_new_breach() and self._checks_bounds():
+            super().commit_after(self._check_bounds)
         return result
 
     def commit_after(self, commit_rows: Callable[[], None]) -> None:
         """Also check the bounds, once the new values have their declared types."""
 
         def check_and_commit_rows() -> None:
-            if self._checks_bounds():
-                _Writes(self, self._bounds).check()
+            if self._may_have_new_breach() and self._checks_bounds():
+                self._check_bounds()
             commit_rows()
 
         super().commit_after(check_and_commit_rows)
+
+    def _check_bounds(self) -> None:
+        _Writes(self, self._bounds).check()
+
+    def _may_have_new_breach(self) -> bool:
+        """Return False if the command has written only where no bounds are, or has assigned plainly valid values.
+
+        That spares most commands `_Writes`, and leaves them the quick commit. It is a shortcut without rules of its
+        own: `_Writes` would accept all of these commands, so members may differ in whether they take it.
+        """
+        root, bounds = self.root, self._bounds
+        for changed in self.changed:  # their new values have their declared types only in a `Commit`
+            if changed is not root and _find_part(changed, root, bounds) is not None:
+                return True
+        for step in self.journal:
+            node = step[1].record if step[0] is undo_final_write else getattr(step[0], "__self__", None)
+            part = _find_part(node, root, bounds) if isinstance(node, Node) else None
+            if part is not None and not _is_valid_assignment(node, part, step):
+                return True
+        return False
 
     def _checks_bounds(self) -> bool:
         """The initial state and the user's own `restore` are exempt, because stored logs and snapshots need them."""
@@ -79,7 +102,9 @@ class _Writes:
         self._removed: list[tuple[Members, Any]] = []
         self._new_breaches: list[Breach] = []
         self._old_breaches: list[Breach] = []
-        self._moved = Counter[int]()  # nodes that need no search, because they are both added and removed
+        self._moved: dict[int, int] = defaultdict(
+            int
+        )  # nodes that need no search, because they are both added and removed
 
     def check(self) -> None:
         """Raise `TypeError` if more values break a bound than before. Call it between the two steps of a `Commit`."""
@@ -133,18 +158,7 @@ class _Writes:
             self._removed.append(({part.cls: part}, node._value))
 
     def _find_part(self, node: Any) -> Part | None:
-        """Return the type of a node at the place that it had before the command; None if that has no bounds."""
-        path = []
-        while node._parent is not None:
-            path.append(node)
-            node = node._parent
-        if node is not self._tracker.root:
-            return None
-        part: Part | None = self._bounds.root
-        while path and part is not None:
-            node = path.pop()
-            part = part.at(node._key).get(plain_class(node._value))
-        return part
+        return _find_part(node, self._tracker.root, self._bounds)
 
     def _note_move(self, part: Part, value: Any) -> bool:
         """Return whether an added value comes from a place with the same bounds, and remember that."""
@@ -160,6 +174,56 @@ class _Writes:
             return False
         self._moved[id(value)] -= 1
         return True
+
+
+def _find_part(node: Any, root: Node, bounds: StateBounds) -> Part | None:
+    """Return the type of a node at the place that it had before the command; None if that has no bounds."""
+    path = []
+    while node._parent is not None:
+        path.append(node)
+        node = node._parent
+    if node is not root:
+        return None
+    part: Part | None = bounds.root
+    while path and part is not None:
+        node = path.pop()
+        part = part.at(node._key).get(plain_class(node._value))
+    return part
+
+
+def _is_valid_assignment(node: Any, part: Part, step: Step) -> bool:
+    """Whether a step of the journal belongs to an assignment to a field or a key that plainly breaks no bound."""
+    if step[0] is undo_final_write:
+        _, _, name, _, new = step
+    elif node is node._tracker.root:
+        name = step[1]
+        new = node._value.get(name, MISSING)
+    elif isinstance(node, RecordNode):
+        _, name, new, _ = step
+    elif isinstance(node, DictNode) and step[0] == node._undo:
+        return not part.key and part.bound is None and _is_valid_item(part.item, node._type.item, step[3])
+    else:
+        return False
+    return _is_plainly_valid(part.at(name), new)
+
+
+def _is_valid_item(members: Members, declared_type: DeclaredType, value: Any) -> bool:
+    """Whether the new value of a key is missing, plainly valid, or a record with plainly valid fields."""
+    if value is MISSING:
+        return True
+    # The commit copies such a record field by field, so no `__post_init__` can change the values that are checked here.
+    is_record = type(declared_type.layout) is ObjectLayout and type(value) is declared_type.cls
+    if not is_record or declared_type.is_rechecked or (part := members.get(type(value))) is None:
+        return _is_plainly_valid(members, value)
+    return all(_is_plainly_valid(each, getattr(value, name, MISSING)) for name, each in part.fields.items())
+
+
+def _is_plainly_valid(members: Members, value: Any) -> bool:
+    """Whether a value has no bounds, or is simple and meets them. One of another class may yet be converted."""
+    if not members or value is None:
+        return True
+    part = members.get(type(value))
+    return part is not None and part.cls in SCALARS and part.bound is not None and not part.bound.is_broken(value)
 
 
 def _is_valid_successor(members: Members, old: Any, new: Any) -> bool:
