@@ -71,6 +71,8 @@ LEFT_OUT = (
     "--deselect=tests/client/api/test_elections.py::test_a_plain_function_that_needs_the_loop_is_not_repeated_silently",
     # It commits on a second thread, which the changelog names as a break. It then keeps the turn from later tests.
     "--deselect=tests/sql/test_locking.py::test_a_holder_that_has_lost_its_turn_is_validated",
+    # Its reader chooses no consistency, which is a break too. The error of that thread would fail the next test.
+    "--deselect=tests/walrus/test_following.py::test_waiting_for_entries",
 )
 
 MOVED_IMPORTS = (
