@@ -195,3 +195,22 @@ def test_a_directory_that_disappears(tmp_path: Path, is_replaced: bool) -> None:
     log.close()
     if is_replaced:
         assert _entries(tmp_path / "log") == [b"other"]
+
+
+CLOSED_AT_EXIT = """
+import atexit, sys
+from octopii.walrus import AtLeastOnce, Walrus
+
+log = Walrus(sys.argv[1], consistency=AtLeastOnce(1))
+atexit.register(log.close)
+log.batch_append_for_topic("orders", [b"first", b"second"])
+log.read_next("orders")
+"""
+
+
+@pytest.mark.slow_variants
+@pytest.mark.parametrize(("ending", "following"), [("raise ValueError", b"first"), ("sys.exit(0)", b"second")])
+def test_a_close_at_exit_confirms_no_entry_whose_exception_has_ended_the_program(tmp_path, ending, following):
+    subprocess.run([sys.executable, "-c", CLOSED_AT_EXIT + ending, tmp_path], capture_output=True, check=False)
+    with Walrus(tmp_path) as log:
+        assert log.read_next("orders", False).data == following
