@@ -275,7 +275,8 @@ def test_record_says_that_it_ignores_the_constraints(fresh_log):
         count: PositiveInt
 
     taking(list[Line]).encode([Line(1)])
-    assert fresh_log.messages == [f"Line.count in an argument {IGNORED}"]
+    (message,) = fresh_log.messages
+    assert message.startswith("Line.count has constraints of pydantic, which are not checked in an argument")
 
 
 def test_field_of_a_class_without_transactions_says_that_it_ignores_the_constraints(fresh_log):

@@ -80,12 +80,20 @@ def _find_records(codec: Codec) -> list[Hint]:
     return [each for each in hints if each.origin is not BoundedDeque]
 
 
-def warn_of_records(codec: Codec, place: str = "") -> None:
+def warn_of_argument(where: str) -> None:
+    """Say that callers ignore the constraints of a record's field. A `Meta` could keep stored records from loading."""
+    warn_once(
+        f"{where} has constraints of pydantic, which are not checked in an argument: check the value in the method. "
+        "A transaction checks the bounds among them only if it stores the record"
+    )
+
+
+def warn_of_records(codec: Codec, warn: Callable[[str], None] = warn_of_ignored) -> None:
     """Warn of the fields with such constraints in the records of a type, unless pydantic checks these records."""
     for cls, arguments, _ in _find_records(codec):
         if not is_pydantic_dataclass(cls) and (record := record_from_class(cls, arguments)):
             for name in (name for name, hint in record.hints.items() if has_unenforced_constraints(hint)):
-                warn_of_ignored(f"{cls.__name__}.{name}{place}")
+                warn(f"{cls.__name__}.{name}")
 
 
 def stored_bounds(metadata: tuple[Any, ...]) -> tuple[dict[str, Any], bool]:

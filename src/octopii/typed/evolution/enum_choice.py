@@ -43,7 +43,7 @@ def choice_advice(names: Iterable[str]) -> str:
     """Return both answers for a migration that gets the enums with these names."""
     return (
         f"add enums=[{', '.join(sorted(set(names)))}] to its @migrates to get members, or "
-        'enums="names" to get their names, such as "PAID"'
+        'enums="names" to get their names, such as "PAID", as a migration that already works does'
     )
 
 
