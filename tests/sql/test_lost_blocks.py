@@ -1,9 +1,11 @@
 """A commit fails if FTS3 or FTS4 would lose the hits of a common word."""
 
+from unittest.mock import Mock
+
 import apsw
 import pytest
 
-from octopii.sql.engine import database
+from octopii.sql.engine import database, lost_blocks
 from octopii.sql.messages import Failure, Result
 from octopii.version import LOST_BLOCKS_VERSION
 from tests.sql.member import Member
@@ -63,11 +65,40 @@ def test_delete_without_where_is_checked_although_it_reports_no_rows():
     assert_refused(member.execute("DELETE FROM queue"))
 
 
+@pytest.mark.parametrize("after", [[], [FTS4]], ids=["renamed", "replaced"])
+def test_transaction_that_renames_the_table_is_checked_too(after):
+    member = Member(FTS4, *[INSERT] * MERGED_SEGMENTS)
+    assert_refused(member.execute(INSERT, "ALTER TABLE t RENAME TO words", *after))
+
+
+@pytest.mark.parametrize("is_new", [False, True])
+def test_delete_without_where_is_checked_through_a_view(is_new):
+    member = Member(FTS4, *[INSERT] * MERGED_SEGMENTS, "CREATE VIEW Queue AS SELECT 1")
+    trigger = "CREATE TRIGGER tidy INSTEAD OF DELETE ON queue BEGIN INSERT INTO t (t) VALUES ('optimize'); END"
+    if not is_new:
+        member.execute(trigger)
+    assert_refused(member.execute(*[trigger] * is_new, 'DELETE FROM main."QUEUE"'))
+
+
+def test_unrelated_delete_does_not_hide_the_loss_of_an_earlier_statement():
+    """The savepoint of such a statement lets FTS4 write the words that it has kept in memory."""
+    member = Member(FTS4, *[INSERT] * MERGED_SEGMENTS, "CREATE TABLE other AS SELECT 1 AS n")
+    assert_refused(member.execute(INSERT, "DELETE FROM other RETURNING abs(n)"))
+
+
+def test_unrelated_delete_reads_no_whole_index(monkeypatch):
+    member = Member(FTS4, INSERT, "CREATE TABLE other (n)")
+    find_lost = Mock(wraps=lost_blocks.find_lost)
+    monkeypatch.setattr(lost_blocks, "find_lost", find_lost)
+    assert isinstance(member.execute(INSERT, "DELETE FROM other"), Result)
+    assert [call.args[1:] for call in find_lost.call_args_list] == [("t", set())]
+
+
 def test_earlier_entries_replay_with_their_loss(damaged):
     assert hits(damaged) == 1
 
 
-@pytest.mark.parametrize("sql", ["INSERT INTO t VALUES ('word')", "DELETE FROM other"])
+@pytest.mark.parametrize("sql", ["INSERT INTO t VALUES ('word')", "DELETE FROM other", "ALTER TABLE t RENAME TO u"])
 def test_earlier_loss_fails_no_later_commit(damaged, sql):
     assert isinstance(damaged.execute("CREATE TABLE other (n)", sql), Result)
 

@@ -11,7 +11,7 @@ from octopii.sql.tokens import quote
 
 Query: TypeAlias = Callable[[str], list[Any]]
 Block: TypeAlias = tuple[str, int]
-"""The name of a table that ends with one of `BLOCK_TABLES`, and the id of a row."""
+"""The name of a table that ends with one of `BLOCK_TABLES`, and the id of a row. A bare suffix means any such table."""
 
 BLOCK_TABLES: Final = ("_segments", "_segdir")
 """The suffixes of the tables whose last column is a block."""
@@ -27,6 +27,11 @@ def find_indexes(query: Query) -> list[str]:
     return [name for (name,) in query(_FIND_INDEXES)]
 
 
+def in_any_index(blocks: set[Block]) -> set[Block]:
+    """Return the blocks without the names of their indexes, which a statement may have changed."""
+    return {(suffix, row_id) for name, row_id in blocks for suffix in BLOCK_TABLES if name.endswith(suffix)}
+
+
 def find_lost(query: Query, index: str, among: set[Block] | None = None) -> set[Block]:
     """Return the lost blocks of a virtual table. Without `among`, this reads all of its index."""
     segments, directory = (index + suffix for suffix in BLOCK_TABLES)
@@ -38,6 +43,6 @@ def find_lost(query: Query, index: str, among: set[Block] | None = None) -> set[
         if among is None:
             lost.update((table, row_id) for (row_id,) in query(search))
         else:
-            written = (row_id for name, row_id in among if name == table)
+            written = (row_id for name, row_id in among if name in (table, table.removeprefix(index)))
             lost.update((table, row_id) for row_id in written if query(f"{search} AND rowid = {row_id}"))
     return lost
