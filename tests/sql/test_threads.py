@@ -51,6 +51,16 @@ def test_both_threads_learn_that_their_transaction_has_ended(connect, elsewhere,
     assert rows(connect) == []
 
 
+@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize("setting", [("autocommit", True), ("isolation_level", None)], ids=str)
+def test_a_setter_that_commits_reports_the_interruption(connect, elsewhere, mode, setting):
+    db = connect(transactions=mode)
+    db.execute(INSERT)
+    intrude(elsewhere, db.execute, COUNT)
+    with pytest.raises(sqlite3.ProgrammingError, match=INTERRUPTED):
+        setattr(db, *setting)
+
+
 def test_an_interrupted_transaction_frees_the_turn(connect, elsewhere):
     db = connect()
     db.execute(INSERT)
