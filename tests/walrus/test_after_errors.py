@@ -174,6 +174,69 @@ def test_a_close_confirms_no_entry_whose_consumer_was_cancelled_at_work(disk, is
     assert disk.cursor() == (3 if is_replaced else 1)
 
 
+def close_beside_consumer(last_step, *, cancels=False, looks_first=False):
+    """Close the log while a task that has read all three entries awaits `last_step(log)`."""
+
+    async def consume(log, has_read):
+        for _ in range(3):
+            await log.read_next("t")
+        if looks_first:
+            await log.wait("t", 0)
+        has_read.set()
+        await last_step(log)
+
+    async def main():
+        async with AsyncWalrus("/orders", consistency=AtLeastOnce(1)) as log:
+            has_read = asyncio.Event()
+            consumer = asyncio.create_task(consume(log, has_read))
+            await has_read.wait()
+            if cancels:
+                consumer.cancel()
+        consumer.cancel()
+        await asyncio.gather(consumer, return_exceptions=True)
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("looks_first", [False, True])
+@pytest.mark.parametrize("work", [lambda _log: asyncio.Future(), lambda log: log.wait("other")], ids=["plain", "wait"])
+def test_a_close_confirms_no_entry_whose_consumer_is_still_at_work(disk, work, looks_first):
+    close_beside_consumer(work, looks_first=looks_first)
+    assert disk.cursor() == 2
+
+
+def test_a_consumer_gets_no_entry_once_the_close_has_begun(disk, monkeypatch):
+    """The close has found nobody at work, so it would confirm that entry."""
+    may_close = threading.Event()
+    close = Walrus.close
+    monkeypatch.setattr(Walrus, "close", lambda *args, **options: may_close.wait(60) and close(*args, **options))
+
+    async def consume(log):
+        asyncio.get_running_loop().call_soon(may_close.set)
+        return await log.read_next("t")
+
+    async def main():
+        async with AsyncWalrus("/orders", consistency=AtLeastOnce(1)) as log:
+            consumer = asyncio.create_task(consume(log))
+        with pytest.raises(LogClosed):
+            await consumer
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize(("timeout", "cancels"), [(None, False), (None, True), (60, False)])
+def test_a_close_confirms_the_entry_of_a_consumer_that_waits_for_the_next(disk, timeout, cancels):
+    """Otherwise each run of an idle service would repeat its last entry."""
+    close_beside_consumer(lambda log: log.wait("t", timeout), cancels=cancels)
+    assert disk.cursor() == 3
+
+
+def test_a_close_confirms_no_entry_whose_consumer_was_cancelled_in_a_wait_with_a_timeout(disk):
+    """Such a consumer may process an entry only if no newer one follows."""
+    close_beside_consumer(lambda log: log.wait("t", 60), cancels=True)
+    assert disk.cursor() == 2
+
+
 def run_consumer(work):
     """Let a task of its own read two entries and then call `work`. Nobody looks at its outcome."""
 
