@@ -256,7 +256,9 @@ def test_host_and_port_cause_one_warning(project, setting, count):
 def test_host_or_port_without_name_does_not_reach_the_cluster_of_the_environment(project, setting, command):
     project.use("", f"DATABASES['default'].update({setting})\n")
     project.environment["OCTOPII_CLUSTER"] = free_addresses(1)[0]
-    assert "has HOST or PORT, which the backend does not use, but no NAME" in project.run(command, code=1)
+    output = project.run(command, code=1)
+    assert "has HOST or PORT, which the backend does not use, but no NAME" in output
+    assert "are ignored" not in output
 
 
 def test_host_is_logged_if_warnings_are_errors(project):
