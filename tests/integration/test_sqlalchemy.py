@@ -147,9 +147,10 @@ class Order(Base):
 
 @pytest.fixture
 def engine(octopii_cluster: StartCluster, request: pytest.FixtureRequest) -> Iterator[Engine]:
-    """An engine for a cluster with the tables, and without foreign keys. The parameter is the scheme of its URL."""
+    """An engine for a cluster with the tables, and without foreign keys. The parameter is `SCHEME[?OPTION]`."""
     addresses = octopii_cluster(SqliteStateMachine).addresses.values()
-    engine = create_engine(f"{request.param}:///{','.join(addresses)}?timeout=30")
+    scheme, _, option = request.param.partition("?")
+    engine = create_engine(f"{scheme}:///{','.join(addresses)}?timeout=30&{option}")
     Base.metadata.create_all(engine)
     yield engine
     engine.dispose()
@@ -251,7 +252,7 @@ def test_alembic_goes_up_and_down_without_a_choice_of_foreign_keys(engine, tmp_p
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("engine", ["octopii", "sqlite+octopii"], indirect=True)
+@pytest.mark.parametrize("engine", ["octopii", "sqlite+octopii", "sqlite+octopii?transactions=locking"], indirect=True)
 def test_a_hook_on_all_engines_stops_a_batch_migration_until_the_step_of_the_manual(engine, tmp_path):
     """The child row stays."""
     from alembic import command

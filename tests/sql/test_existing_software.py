@@ -11,7 +11,21 @@ from contextlib import closing, suppress
 from urllib.parse import urlparse
 
 import pytest
-from sqlalchemy import StaticPool, create_engine, event, exc, select, table, text
+from sqlalchemy import (
+    Column,
+    ForeignKey,
+    Integer,
+    MetaData,
+    StaticPool,
+    Table,
+    create_engine,
+    event,
+    exc,
+    inspect,
+    select,
+    table,
+    text,
+)
 from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import Session
 from sqlalchemy.util import greenlet_spawn
@@ -26,6 +40,8 @@ LIKE_SQLITE = "sqlite+octopii://{}?transactions=locking"
 SCHEMA = """
     DROP TABLE IF EXISTS note;
     DROP TABLE IF EXISTS user;
+    DROP TABLE IF EXISTS copy;
+    CREATE TABLE copy (id);
     CREATE TABLE user (id INTEGER PRIMARY KEY);
     CREATE TABLE note (user REFERENCES user ON DELETE CASCADE);
     INSERT INTO user VALUES (1);
@@ -186,6 +202,30 @@ def test_pragma_of_one_connection_does_not_choose_for_another(run):
             other.exec_driver_sql("PRAGMA foreign_keys=ON")
             with pytest.raises(exc.ProgrammingError, match="ON DELETE action"):
                 delete_user(engine)
+
+    run(program, "octopii://{}")
+
+
+def test_pragma_that_raises_chooses_nothing(run):
+    def program(engine):
+        with pytest.raises(exc.OperationalError, match="commit it first"):
+            delete_user(engine, "UPDATE user SET id = 1", "PRAGMA foreign_keys=ON")
+        with pytest.raises(exc.ProgrammingError, match="ON DELETE action"):
+            delete_user(engine)
+
+    run(program, "octopii://{}")
+
+
+def test_delete_through_a_view_and_its_trigger_has_to_choose(run):
+    def program(engine):
+        with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
+            connection.exec_driver_sql("CREATE VIEW Member AS SELECT id FROM user")
+            try:
+                connection.exec_driver_sql("CREATE TRIGGER t INSTEAD OF DELETE ON member BEGIN DELETE FROM USER; END")
+                with pytest.raises(exc.ProgrammingError, match=r"from 'user'.*ON DELETE action of 'note'"):
+                    connection.exec_driver_sql("DELETE FROM member")
+            finally:
+                connection.exec_driver_sql("DROP VIEW member")
 
     run(program, "octopii://{}")
 
@@ -625,25 +665,75 @@ def drop_user(engine, *statements):
         return connection.scalar(text("SELECT count(*) FROM note"))
 
 
+COPY = 'INSERT INTO copy (id) SELECT "User".id FROM "User"'
+
+
 @pytest.mark.parametrize("drop", ["DROP TABLE user", 'drop table if exists main . "USER";'])
 @pytest.mark.parametrize(
-    ("url", "is_async"), [("octopii://{}", False), ("octopii://{}", True), ("sqlite+octopii://{}", False)]
+    ("url", "is_async"),
+    [("octopii://{}", False), ("octopii://{}", True), ("sqlite+octopii://{}", False), (LIKE_SQLITE, False)],
 )
-def test_a_hook_does_not_let_a_drop_delete_the_rows_of_another_table(run, url, is_async, drop):
+def test_a_hook_does_not_let_the_drop_of_a_copied_table_delete_other_rows(run, url, is_async, drop):
     with pytest.raises(exc.ProgrammingError, match=r"not dropped.*'note'.*foreign_keys=OFF.*foreign_keys=true"):
-        run(lambda engine: drop_user(engine, drop), url, is_async=is_async)
+        run(lambda engine: drop_user(engine, COPY, "SELECT * FROM copy", drop), url, is_async=is_async)
     assert run(drop_user) == 1
+
+
+def test_a_script_cannot_drop_a_copied_table_each_time(run):
+    """Its inserts share one call."""
+
+    def program(engine):
+        with closing(add_usual_hook(engine).raw_connection()) as connection:
+            for script in (f"BEGIN; DELETE FROM copy; {COPY}; DROP TABLE user", "DROP TABLE user"):
+                with pytest.raises(sql.ProgrammingError, match="not dropped"):
+                    connection.cursor().executescript(script)
+
+    run(program)
 
 
 @pytest.mark.parametrize(
     ("url", "before", "notes"),
     [
-        ("octopii://{}", ["PRAGMA foreign_keys=OFF"], 1),
-        ("octopii://{}?foreign_keys=true", [], 0),
-        (LIKE_SQLITE, [], 0),
-        ("octopii://{}", ["UPDATE note SET user = NULL"], 1),
-        ("sqlite+octopii://{}", ["DROP TABLE note", "CREATE TABLE note (user)"], 0),
+        ("octopii://{}", ["PRAGMA foreign_keys=OFF", COPY], 1),
+        (LIKE_SQLITE, ["PRAGMA foreign_keys=OFF", COPY], 1),
+        ("octopii://{}?foreign_keys=true", [COPY], 0),
+        (LIKE_SQLITE + "&foreign_keys=true", [COPY], 0),
+        ("octopii://{}", ["UPDATE note SET user = NULL", COPY], 1),
+        ("sqlite+octopii://{}", ["DROP TABLE note", "CREATE TABLE note (user)", COPY], 0),
     ],
 )
 def test_a_drop_runs_after_a_choice_or_if_it_changes_no_other_row(run, url, before, notes):
     assert run(lambda engine: drop_user(engine, *before, "DROP TABLE user"), url) == notes
+
+
+@pytest.mark.parametrize(
+    "before",
+    [
+        [],
+        [COPY, "DELETE FROM copy"],
+        ["INSERT INTO copy SELECT rowid FROM note"],
+        ["INSERT INTO user SELECT 2"],
+        ["INSERT INTO copy VALUES ((SELECT id FROM user))"],
+    ],
+    ids=str,
+)
+def test_a_drop_runs_its_actions_unless_the_last_write_has_copied_the_table(run, before):
+    assert run(lambda engine: drop_user(engine, *before, "DROP TABLE user"), "octopii://{}") == 0
+
+
+def test_drop_all_drops_tables_that_refer_to_each_other(run):
+    tables = MetaData()
+    for name, other in [("player", "team"), ("team", "player")]:
+        key = ForeignKey(f"{other}.id", ondelete="SET NULL", use_alter=True)
+        Table(name, tables, Column("id", Integer, primary_key=True), Column("other", key))
+
+    def program(engine):
+        tables.create_all(add_usual_hook(engine))
+        with closing(engine.raw_connection()) as connection:
+            connection.cursor().executescript(
+                "INSERT INTO player VALUES (1, NULL); INSERT INTO team VALUES (1, 1); UPDATE player SET other = 1"
+            )
+        tables.drop_all(engine)
+        return inspect(engine).get_table_names()
+
+    assert not {"player", "team"} & set(run(program, "octopii://{}"))

@@ -23,6 +23,9 @@ class Payments(sql.SqliteStateMachine):
     sql_functions = (
         sql.Function("cents", lambda amount: 100 * amount, arguments=1),
         sql.Function("upper", str.upper, arguments=1),
+        sql.Function("lower", lambda text, _language: text.lower(), arguments=2),
+        sql.Function("trim", str.strip, arguments=1),
+        sql.Function("ltrim", str.lstrip),
     )
 
 
@@ -223,6 +226,7 @@ def test_function_that_some_builds_lack_only_warns(offline, name):
     [
         ("create_function", "LOWER", 1),
         ("create_function", "lower", -1),
+        ("create_function", "trim", -1),
         ("create_function", "like", 2),
         ("create_function", "concat", 2),
         ("create_aggregate", "sum", 1),
@@ -239,6 +243,12 @@ def test_function_that_would_replace_a_built_in_one_is_refused(db, method, name,
 def test_built_in_function_can_be_redefined_once_the_nodes_have_it(db):
     db.create_function("Upper", 1, str.upper)
     assert db.execute("SELECT upper('émile')").fetchall() == [("ÉMILE",)]
+
+
+@pytest.mark.parametrize(("name", "arguments", "result"), [("ltrim", 1, "é"), ("upper", -1, "\tÉ")])
+def test_function_with_any_number_of_arguments_counts_for_those_of_the_built_in_one(db, name, arguments, result):
+    db.create_function(name, arguments, object)
+    assert db.execute(f"SELECT {name}('\té')").fetchone() == (result,)
 
 
 def test_function_that_the_nodes_define_for_themselves_is_refused(db):

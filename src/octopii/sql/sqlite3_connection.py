@@ -129,8 +129,9 @@ class Sqlite3Connection(Connection):
 
         Raises `NotSupportedError` if it would replace a built-in function, and the nodes' `sql_functions` do not.
         """
-        if not accept_function(self._runner, name, options.get("n_arg", narg)):
-            blocking(require_on_nodes)(self._runner, name.lower())
+        arguments = options.get("n_arg", narg)
+        if not accept_function(self._runner, name, arguments):
+            blocking(require_on_nodes)(self._runner, name.lower(), arguments)
 
     create_aggregate = create_window_function = create_function
 

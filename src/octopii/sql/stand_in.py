@@ -2,11 +2,12 @@
 
 import sqlite3
 import warnings
+from collections.abc import Callable, Coroutine
 from typing import Any, Final, Self
 
 from octopii.base.units import Duration, to_seconds
 from octopii.client.api.calls import blocking
-from octopii.sql.client.built_ins import MISSING_IN_SOME_BUILDS, replaces_built_in, require_on_nodes
+from octopii.sql.client.built_ins import MISSING_IN_SOME_BUILDS, replaced_built_ins, require_on_nodes
 from octopii.sql.client.connection_base import ConnectionBase
 from octopii.sql.client.transactions import TransactionRunner
 
@@ -42,21 +43,26 @@ class StandIn:
 
     def create_function(self, name: str, narg: int = -1, *_arguments: object, **options: Any) -> None:
         """Accept a function, but never call it: statements run on the nodes."""
-        runner = self.driver_connection._runner
-        if not accept_function(runner, name, options.get("n_arg", narg)):
-            if self.proxied is self.driver_connection:
-                blocking(require_on_nodes)(runner, name.lower())
-            else:
-                self.proxied.run_async(lambda _driver: require_on_nodes(runner, name.lower()))
+        arguments = options.get("n_arg", narg)
+        if not accept_function(self.driver_connection._runner, name, arguments):
+            ask_nodes(self, require_on_nodes, name.lower(), arguments)
 
     create_aggregate = create_window_function = create_function
 
 
-def accept_function(runner: TransactionRunner, name: str, arguments: object) -> bool:
+def ask_nodes(connection: StandIn, ask: Callable[..., Coroutine[Any, Any, object]], *arguments: object) -> Any:
+    """Return the result of `ask(runner, *arguments)`, with threads or from one of SQLAlchemy's greenlets."""
+    runner = connection.driver_connection._runner
+    if connection.proxied is connection.driver_connection:
+        return blocking(ask)(runner, *arguments)
+    return connection.proxied.run_async(lambda _driver: ask(runner, *arguments))
+
+
+def accept_function(runner: TransactionRunner, name: str, arguments: int) -> bool:
     """Note a function of the program. Returns False if only the nodes can say whether it is acceptable."""
     runner.client_functions.add(name.lower())
     if name.lower() not in MISSING_IN_SOME_BUILDS:
-        return not replaces_built_in(name.lower(), arguments)
+        return not replaced_built_ins(name.lower(), arguments)
     warnings.warn(  # noqa: TID251  (no release has accepted such a function without it)
         f"the function {name!r} of this program is not called: statements use the nodes' function of that name; if "
         "yours gives other results, add it to sql_functions (see docs/sql-reference.md)",

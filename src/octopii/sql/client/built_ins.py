@@ -9,9 +9,10 @@ import apsw
 
 from octopii.sql.client.transactions import TransactionRunner
 from octopii.sql.engine.mathematics import MATHEMATICAL_FUNCTIONS
+from octopii.sql.engine.patterns import SYNTAX_ADVICE
 from octopii.sql.exceptions import result_from_reply
 from octopii.sql.functions import RESERVED_NAMES
-from octopii.sql.messages import Read, Statement
+from octopii.sql.messages import Failure, Read, Statement
 
 MISSING_IN_SOME_BUILDS: Final = frozenset({
     "regexp", "sign", "median", "percentile", "percentile_cont", "percentile_disc",
@@ -20,28 +21,48 @@ MISSING_IN_SOME_BUILDS: Final = frozenset({
 })  # fmt: skip
 """Libraries define these only for builds of SQLite that lack them, so the nodes' functions will do."""
 
-_FIND_FUNCTION_OF_CLASS: Final = "SELECT 1 FROM pragma_function_list WHERE name = ? AND NOT builtin"
+_FIND_FUNCTION_OF_CLASS: Final = "SELECT narg FROM pragma_function_list WHERE name = ? AND NOT builtin"
 
 
-def replaces_built_in(name: str, arguments: object) -> bool:
-    """Whether a function with this name in lower case, and this number of arguments, would hide one of SQLite."""
-    counts = [count for each, count in _built_ins() if each == name]
+def replaced_built_ins(name: str, arguments: int) -> set[int]:
+    """Return the numbers of arguments for which a function with this name in lower case would hide one of SQLite.
+
+    A negative number means any.
+    """
+    counts = {count for each, count in _built_ins() if each == name}
+    if arguments == -1:
+        return counts
     # With another number, as that of the `rank` which programs define for FTS4, a call fails and is not misread.
-    return any(count < 0 or arguments in (count, -1) for count in counts)
+    return {arguments for count in counts if count < 0 or count == arguments}
 
 
-async def require_on_nodes(runner: TransactionRunner, name: str) -> None:
-    """Raise `NotSupportedError` unless the nodes' `sql_functions` have this name, which is in lower case."""
+async def require_on_nodes(runner: TransactionRunner, name: str, arguments: int) -> None:
+    """Raise `NotSupportedError` unless the nodes' `sql_functions` replace the same functions. `name` is lower case."""
     if name in RESERVED_NAMES:
         raise sqlite3.NotSupportedError(f"the nodes' {name}() cannot be replaced: leave your function out")
     async with runner.mutex:
         runner.check_open()
         reply = await runner.channel.query(Read(Statement(_FIND_FUNCTION_OF_CLASS, [[name]])))
-    if not result_from_reply(reply).rows:
+    counts = {count for (count,) in result_from_reply(reply).rows}
+    if -1 not in counts and not replaced_built_ins(name, arguments) <= counts:
         raise sqlite3.NotSupportedError(
             f"statements run on the nodes, so they would call SQLite's own {name}() instead of this program's: add "
-            "yours to the nodes' sql_functions (see docs/sql-reference.md), or leave it out if SQLite's will do"
+            "yours to the nodes' sql_functions, with the same number of arguments (see docs/sql-reference.md), or "
+            "leave it out if SQLite's will do"
         )
+
+
+async def class_defines_regexp(runner: TransactionRunner) -> bool:
+    """Whether the nodes' `sql_functions` replace Octopii's `REGEXP`.
+
+    SQLite lists both alike. But in every release, Octopii's refuses a lookahead with the same advice.
+    """
+    read = Read(Statement("SELECT 'a' REGEXP '(?=a)'"))
+    async with runner.mutex:
+        reply = await runner.channel.query(read, "stale")  # so connecting needs no leader
+        if isinstance(reply, Failure) and reply.code == apsw.SQLITE_AUTH:
+            reply = await runner.channel.query(read, "linearizable")  # that node has just begun to replay its log
+    return not (isinstance(reply, Failure) and reply.message.endswith(SYNTAX_ADVICE))
 
 
 @cache
