@@ -224,16 +224,17 @@ def test_a_consumer_gets_no_entry_once_the_close_has_begun(disk, monkeypatch):
     asyncio.run(main())
 
 
-@pytest.mark.parametrize(("timeout", "cancels"), [(None, False), (None, True), (60, False)])
-def test_a_close_confirms_the_entry_of_a_consumer_that_waits_for_the_next(disk, timeout, cancels):
+@pytest.mark.parametrize("timeout", [None, 60])
+def test_a_close_confirms_the_entry_of_a_consumer_that_waits_for_the_next(disk, timeout):
     """Otherwise each run of an idle service would repeat its last entry."""
-    close_beside_consumer(lambda log: log.wait("t", timeout), cancels=cancels)
+    close_beside_consumer(lambda log: log.wait("t", timeout))
     assert disk.cursor() == 3
 
 
-def test_a_close_confirms_no_entry_whose_consumer_was_cancelled_in_a_wait_with_a_timeout(disk):
-    """Such a consumer may process an entry only if no newer one follows."""
-    close_beside_consumer(lambda log: log.wait("t", 60), cancels=True)
+@pytest.mark.parametrize("timeout", [None, 60])
+def test_a_close_confirms_no_entry_whose_consumer_was_cancelled_in_a_wait(disk, timeout):
+    """Such a consumer may have meant to process its entry afterwards."""
+    close_beside_consumer(lambda log: log.wait("t", timeout), cancels=True)
     assert disk.cursor() == 2
 
 

@@ -19,9 +19,6 @@ MAX_MATCH_WORK = 1 << 30
 CACHED_PATTERNS = 16
 """Patterns that stay compiled. Each can take several megabytes."""
 
-SYNTAX_ADVICE: Final = "use the syntax of RE2, without lookaround or backreferences"
-"""Ends the error for an invalid pattern. It is a replicated result, and clients recognise this `REGEXP` by it."""
-
 _TOO_LARGE: Final = "the pattern is too large (MAX_PATTERN_BYTES, MAX_PATTERN_SIZE): split it"
 
 
@@ -44,7 +41,7 @@ def _compile(pattern: bytes) -> Any:
         reason = error.args[0].decode(errors="replace")
         if reason.startswith("pattern too large"):
             raise too_large from None
-        raise sqlite3.DataError(f"{reason:.200}; {SYNTAX_ADVICE}") from None
+        raise sqlite3.DataError(f"{reason:.200}; use the syntax of RE2, without lookaround or backreferences") from None
     if compiled.programsize > MAX_PATTERN_SIZE:
         raise too_large
     return compiled
