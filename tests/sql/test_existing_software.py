@@ -674,9 +674,16 @@ COPY = 'INSERT INTO copy (id) SELECT "User".id FROM "User"'
     [("octopii://{}", False), ("octopii://{}", True), ("sqlite+octopii://{}", False), (LIKE_SQLITE, False)],
 )
 def test_a_hook_does_not_let_the_drop_of_a_copied_table_delete_other_rows(run, url, is_async, drop):
-    with pytest.raises(exc.ProgrammingError, match=r"not dropped.*'note'.*foreign_keys=OFF.*foreign_keys=true"):
+    with pytest.raises(exc.ProgrammingError, match=r"not dropped.*'note'.*foreign_keys=OFF.*DELETE from"):
         run(lambda engine: drop_user(engine, COPY, "SELECT * FROM copy", drop), url, is_async=is_async)
     assert run(drop_user) == 1
+
+
+@pytest.mark.parametrize("choice", ["true", "false"])
+def test_no_option_lets_the_drop_of_a_copied_table_delete_other_rows(run, choice):
+    """The hook turns foreign keys on even if the option has turned them off."""
+    with pytest.raises(exc.ProgrammingError, match="not dropped"):
+        run(lambda engine: drop_user(engine, COPY, "DROP TABLE user"), f"octopii://{{}}?foreign_keys={choice}")
 
 
 def test_a_script_cannot_drop_a_copied_table_each_time(run):
@@ -696,8 +703,7 @@ def test_a_script_cannot_drop_a_copied_table_each_time(run):
     [
         ("octopii://{}", ["PRAGMA foreign_keys=OFF", COPY], 1),
         (LIKE_SQLITE, ["PRAGMA foreign_keys=OFF", COPY], 1),
-        ("octopii://{}?foreign_keys=true", [COPY], 0),
-        (LIKE_SQLITE + "&foreign_keys=true", [COPY], 0),
+        ("octopii://{}", [COPY, "DELETE FROM user"], 0),
         ("octopii://{}", ["UPDATE note SET user = NULL", COPY], 1),
         ("sqlite+octopii://{}", ["DROP TABLE note", "CREATE TABLE note (user)", COPY], 0),
     ],

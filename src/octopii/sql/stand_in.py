@@ -2,7 +2,6 @@
 
 import sqlite3
 import warnings
-from collections.abc import Callable, Coroutine
 from typing import Any, Final, Self
 
 from octopii.base.units import Duration, to_seconds
@@ -43,19 +42,15 @@ class StandIn:
 
     def create_function(self, name: str, narg: int = -1, *_arguments: object, **options: Any) -> None:
         """Accept a function, but never call it: statements run on the nodes."""
-        arguments = options.get("n_arg", narg)
-        if not accept_function(self.driver_connection._runner, name, arguments):
-            ask_nodes(self, require_on_nodes, name.lower(), arguments)
+        runner, arguments = self.driver_connection._runner, options.get("n_arg", narg)
+        if accept_function(runner, name, arguments):
+            return
+        if self.proxied is self.driver_connection:
+            blocking(require_on_nodes)(runner, name.lower(), arguments)
+        else:  # SQLAlchemy's asyncio calls this from a greenlet
+            self.proxied.run_async(lambda _driver: require_on_nodes(runner, name.lower(), arguments))
 
     create_aggregate = create_window_function = create_function
-
-
-def ask_nodes(connection: StandIn, ask: Callable[..., Coroutine[Any, Any, object]], *arguments: object) -> Any:
-    """Return the result of `ask(runner, *arguments)`, with threads or from one of SQLAlchemy's greenlets."""
-    runner = connection.driver_connection._runner
-    if connection.proxied is connection.driver_connection:
-        return blocking(ask)(runner, *arguments)
-    return connection.proxied.run_async(lambda _driver: ask(runner, *arguments))
 
 
 def accept_function(runner: TransactionRunner, name: str, arguments: int) -> bool:

@@ -9,10 +9,9 @@ import apsw
 
 from octopii.sql.client.transactions import TransactionRunner
 from octopii.sql.engine.mathematics import MATHEMATICAL_FUNCTIONS
-from octopii.sql.engine.patterns import SYNTAX_ADVICE
 from octopii.sql.exceptions import result_from_reply
 from octopii.sql.functions import RESERVED_NAMES
-from octopii.sql.messages import Failure, Read, Statement
+from octopii.sql.messages import Read, Statement
 
 MISSING_IN_SOME_BUILDS: Final = frozenset({
     "regexp", "sign", "median", "percentile", "percentile_cont", "percentile_disc",
@@ -50,19 +49,6 @@ async def require_on_nodes(runner: TransactionRunner, name: str, arguments: int)
             "yours to the nodes' sql_functions, with the same number of arguments (see docs/sql-reference.md), or "
             "leave it out if SQLite's will do"
         )
-
-
-async def class_defines_regexp(runner: TransactionRunner) -> bool:
-    """Whether the nodes' `sql_functions` replace Octopii's `REGEXP`.
-
-    SQLite lists both alike. But in every release, Octopii's refuses a lookahead with the same advice.
-    """
-    read = Read(Statement("SELECT 'a' REGEXP '(?=a)'"))
-    async with runner.mutex:
-        reply = await runner.channel.query(read, "stale")  # so connecting needs no leader
-        if isinstance(reply, Failure) and reply.code == apsw.SQLITE_AUTH:
-            reply = await runner.channel.query(read, "linearizable")  # that node has just begun to replay its log
-    return not (isinstance(reply, Failure) and reply.message.endswith(SYNTAX_ADVICE))
 
 
 @cache
