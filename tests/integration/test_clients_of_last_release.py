@@ -154,11 +154,13 @@ def test_the_command_line_exports_several_pages_beside_a_writer(pairing):
     assert [(line["key"], line["ttl"]) for line in lines] == [(key, 600) for key in keys]
 
 
-def test_the_command_line_saves_a_backup_that_both_releases_read(pairing, environments, tmp_path, depot):
+def test_the_command_line_saves_a_backup_that_the_release_of_the_nodes_reads(pairing, environments, tmp_path, depot):
+    """So does the present release. The last one cannot read a backup of a newer cluster version."""
     shipped = pairing.client.call(depot.Depot.ship)
     pairing.run("snapshot", "save", tmp_path / "saved")
-    for environment in environments.values():
-        ran = octopii("state", tmp_path / "saved", "--state-machine", "depot:Depot", environment=environment)
+    readers = ["present"] if pairing.callers is environments["last"] else ["present", "last"]
+    for reader in readers:
+        ran = octopii("state", tmp_path / "saved", "--state-machine", "depot:Depot", environment=environments[reader])
         assert json.loads(ran.stdout)["shipped"] == shipped
 
 

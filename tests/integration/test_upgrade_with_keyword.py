@@ -197,9 +197,13 @@ def test_the_unedited_class_is_refused_with_the_edit(killed, select):
     assert "write transactional=False" in one_line(ran)
 
 
-def test_a_class_with_transactions_is_another_program(killed, select):
-    """Its replay would lose the count."""
-    ran = octopii("state", killed / "archive", *MACHINE, environment=select(EDITED.replace("False", "True")))
+def test_a_class_with_transactions_is_another_program(killed, select, tmp_path):
+    """Its replay would lose the count. A new leader may have archived a snapshot after the commands."""
+    first = json.loads(invoke("history", killed / "archive", "--json").stdout.splitlines()[0])["index"]
+    other = select(EDITED.replace("False", "True"))
+    ran = octopii(
+        "snapshot", "export", killed / "archive", tmp_path / "saved", "--until", str(first), *MACHINE, environment=other
+    )
     assert "--accept-replay" in one_line(ran)
 
 

@@ -109,7 +109,10 @@ def deploy_the_mistake(directory):
 # --- a part without a call --------------------------------------------------------------------------------------------
 
 
-class Site(TypedStateMachine, transactional=False):
+CHOICE = {} if octopii.__version__.startswith("1.0") else {"transactional": False}  # 1.0 knows no keyword
+
+
+class Site(TypedStateMachine, **CHOICE):
     visits: int = 0
 
     @command
