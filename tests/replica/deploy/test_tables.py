@@ -219,7 +219,7 @@ def test_new_member_gets_fields_and_rows_from_a_snapshot():
 
 @cache
 def in_fields(base):
-    class Shop(base):
+    class Shop(base, transactional=base is Replicated):
         buyers: dict[int, str]
 
         @command
