@@ -6,7 +6,6 @@ its hook also serves a module that the program first needs in an `atexit` functi
 
 import atexit
 import sys
-import threading
 from collections.abc import Callable
 from typing import Final
 
@@ -20,6 +19,8 @@ def call_at_exit(function: Callable[[], None]) -> None:
 
 def has_crashed() -> bool:
     """Whether an uncaught exception has ended the program. An `atexit` function cannot see it in `sys.exception()`."""
+    import threading  # only here, because a program may import Octopii before gevent patches that module
+
     return hasattr(sys, "last_value") and not threading.main_thread().is_alive()
 
 
