@@ -208,7 +208,6 @@ log.read_next("orders")
 """
 
 
-@pytest.mark.slow_variants
 @pytest.mark.parametrize(("ending", "following"), [("raise ValueError", b"first"), ("sys.exit(0)", b"second")])
 def test_a_close_at_exit_confirms_no_entry_whose_exception_has_ended_the_program(tmp_path, ending, following):
     subprocess.run([sys.executable, "-c", CLOSED_AT_EXIT + ending, tmp_path], capture_output=True, check=False)
