@@ -14,7 +14,6 @@ import copy
 import functools
 from collections import Counter, deque
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
-from decimal import Decimal
 from types import GenericAlias
 from typing import Any, Final
 
@@ -22,6 +21,7 @@ from msgspec import UNSET, Raw
 
 from octopii.typed.commands import Lacking
 from octopii.typed.encoding.layouts import ObjectLayout, find_layout
+from octopii.typed.encoding.nan import comparable
 from octopii.typed.encoding.records import Record
 from octopii.typed.encoding.sorted_sets import SCALARS
 from octopii.typed.evolution.shapes import shape_with_records
@@ -34,9 +34,6 @@ from octopii.typed.tracking.dicts import DictNode
 from octopii.typed.tracking.nodes import MISSING, Step, Tracker, encode, find_node
 from octopii.typed.tracking.records import RecordNode
 from octopii.typed.tracking.sequences import SequenceNode
-
-_NAN: Final = object()
-"""Stands for NaN, which equals nothing."""
 
 _STORED_BESIDE_FIELDS: Final = frozenset({"__pydantic_extra__", "__pydantic_private__"})
 """The attributes in which a model keeps further values."""
@@ -260,8 +257,7 @@ def _identity(value: Any) -> Hashable:
 def _by_value(value: object) -> Hashable:
     """Return a key that is equal for a value and its copy, also for NaN, and that covers every field of a record."""
     if type(value) in SCALARS:
-        is_nan = value.is_nan() if isinstance(value, Decimal) else value != value
-        return _NAN if is_nan else value
+        return comparable(value)
     if isinstance(value, list | deque | tuple):
         return tuple(map(_by_value, value))
     if isinstance(value, dict):

@@ -5,6 +5,7 @@ matches only the same object, which a snapshot cannot restore.
 """
 
 import re
+from collections.abc import Hashable
 from decimal import Decimal
 from typing import Any, Final
 
@@ -17,6 +18,16 @@ NAN_CLASSES: Final = frozenset({float, Decimal})
 
 _ENCODED_FLOAT: Final = re.compile(rb"\xcb[\x7f\xff](?!\xf0\0{6})[\xf0-\xff]")
 """The start of a MessagePack float with the highest exponent, unless it is infinite."""
+
+
+_NAN: Final = object()
+"""Stands for NaN, which equals nothing."""
+
+
+def comparable(scalar: Hashable) -> Hashable:
+    """Return a simple value as it is, but for any NaN one object that equals itself."""
+    is_nan = scalar.is_nan() if isinstance(scalar, Decimal) else scalar != scalar
+    return _NAN if is_nan else scalar
 
 
 def has_nan_rules() -> bool:

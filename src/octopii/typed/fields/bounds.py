@@ -9,7 +9,6 @@ import dataclasses
 import math
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
-from decimal import Decimal
 from functools import cached_property
 from typing import Any, Final, Literal, Union
 
@@ -17,6 +16,7 @@ from octopii.typed.encoding.codec import Codec, default_factory
 from octopii.typed.encoding.constraints import bounds_check, stored_bounds
 from octopii.typed.encoding.hints import Hint, annotate, split_hint
 from octopii.typed.encoding.layouts import find_layout
+from octopii.typed.encoding.nan import comparable
 from octopii.typed.encoding.pydantic_fields import find_constraints, is_field_info
 from octopii.typed.encoding.pydantic_models import Model, declared_factory, is_model, is_pydantic_dataclass
 from octopii.typed.encoding.records import Constant, Record, record_from_class
@@ -26,9 +26,6 @@ from octopii.typed.fields.values import plain_class
 
 _MAPPINGS: Final = (dict, defaultdict, OrderedDict, Counter)
 _CONTAINERS: Final = (*_MAPPINGS, list, deque, set, frozenset, tuple)
-
-_NAN: Final = object()
-"""Stands for NaN among the values that are compared with defaults, because NaN equals nothing."""
 
 Members = dict[type, "Part"]
 """A declared type: the members of its union that have bounds in them, by the class of their values."""
@@ -94,7 +91,7 @@ def find_breaches(values: Iterable[tuple[Members, Any]], skip: Callable[[Part, A
             continue
         if part.cls in SCALARS:
             if part.bound is not None and part.bound.is_broken(value):
-                yield part.bound, _NAN if _is_nan(value) else value
+                yield part.bound, comparable(value)
         elif not skip(part, value) and id(value) not in seen:
             # Nothing else has checked a value that a command has stored and removed again, so it may be a cycle.
             if part.is_mutable:
@@ -102,10 +99,6 @@ def find_breaches(values: Iterable[tuple[Members, Any]], skip: Callable[[Part, A
             if part.bound is not None and part.bound.is_broken(len(value)):
                 yield part.bound, len(value)
             waiting += part.contents(value)
-
-
-def _is_nan(value: Any) -> bool:
-    return value.is_nan() if isinstance(value, Decimal) else isinstance(value, float) and math.isnan(value)
 
 
 class StateBounds:

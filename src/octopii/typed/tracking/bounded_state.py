@@ -102,9 +102,8 @@ class _Writes:
         self._removed: list[tuple[Members, Any]] = []
         self._new_breaches: list[Breach] = []
         self._old_breaches: list[Breach] = []
-        self._moved: dict[int, int] = defaultdict(
-            int
-        )  # nodes that need no search, because they are both added and removed
+        # These nodes need no search, because they are both added and removed.
+        self._moved: dict[int, int] = defaultdict(int)
 
     def check(self) -> None:
         """Raise `TypeError` if more values break a bound than before. Call it between the two steps of a `Commit`."""
