@@ -1,5 +1,6 @@
 """The Python code in the documents runs, each block in an empty directory."""
 
+import ast
 import re
 import signal
 import struct
@@ -237,3 +238,14 @@ def test_the_release_has_one_version_and_date() -> None:
     version, date = re.findall(r"\n## \[(.+)\] - (.+)", (ROOT / "CHANGELOG.md").read_text(encoding="utf-8"))[0]
     assert version == octopii.__version__
     assert f"\nversion: {version}\ndate-released: {date}\n" in (ROOT / "CITATION.cff").read_text(encoding="utf-8")
+
+
+@pytest.mark.parametrize("folder", ["sql", "sql/client", "sql/engine", "sql/tables"])
+def test_the_map_of_a_folder_of_sql_lists_each_of_its_modules(folder):
+    """Only once, and nothing else."""
+    directory = ROOT / "src" / "octopii" / folder
+    docstring = ast.get_docstring(ast.parse((directory / "__init__.py").read_text(encoding="utf-8")))
+    listed = re.findall(r"^    ([a-z0-9_]+/?)  +\S", docstring, re.MULTILINE)
+    modules = [path.stem for path in directory.glob("[a-z]*.py")]
+    folders = [f"{path.parent.name}/" for path in directory.glob("*/__init__.py")]
+    assert sorted(listed) == sorted(modules + folders)

@@ -66,3 +66,9 @@ class Member:
 def execute(sql: str) -> bytes:
     """Encode the command of a single statement."""
     return encode(Execute([Statement(sql)], foreign_keys=True))
+
+
+def pretend_cluster_version(patch, cluster, version):
+    """Let the databases of a running cluster follow the rules of an earlier cluster version."""
+    for node in cluster.nodes.values():
+        patch.setattr(node._thread.state_machine.clock.octopii_environment, "cluster_version", version)

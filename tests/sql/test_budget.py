@@ -174,9 +174,9 @@ def test_scan_after_a_recursive_query_runs_once():
     """It names no view and no trigger, so it needs no exact count on a new connection."""
     member = shop()
     member.begin(f"SELECT n FROM {numbers(2)}")
-    connection = member.state_machine._writer._connection
+    connection = member.state_machine._octopii_file.writer._connection
     assert execute(member, JOIN).row_count == 1
-    assert member.state_machine._writer._connection is connection
+    assert member.state_machine._octopii_file.writer._connection is connection
 
 
 def test_cached_recursion_keeps_the_narrow_budget():

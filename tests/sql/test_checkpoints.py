@@ -22,7 +22,7 @@ def member(monkeypatch: pytest.MonkeyPatch) -> Member:
 
 def size(member: Member, suffix: str = "") -> int:
     """Return the bytes of the database, or of a file beside it."""
-    return os.path.getsize(member.state_machine._path + suffix)
+    return os.path.getsize(member.state_machine._octopii_file.path + suffix)
 
 
 def test_a_commit_copies_only_few_pages(member: Member, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -40,7 +40,7 @@ def test_the_log_starts_again_after_its_thread(member: Member) -> None:
     """So it does not grow with each large commit."""
     for count in range(1, 4):
         member.execute(LARGE)
-        member.state_machine._writer._checkpoints._thread.join()
+        member.state_machine._octopii_file.writer._checkpoints._thread.join()
         assert size(member) > count * 1_000_000
         assert size(member, "-wal") < 1_200_000
     assert member.restored().read("SELECT sum(length(x)) FROM t").rows == [(3_000_000,)]

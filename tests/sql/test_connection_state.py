@@ -132,10 +132,10 @@ def test_integrity_check_sees_the_present_index(check):
 def test_ordinary_transactions_keep_their_connection(table):
     """A new one would have to read the whole schema again."""
     member = member_with([*BOOKS, *table])
-    connection = member.state_machine._writer._connection
+    connection = member.state_machine._octopii_file.writer._connection
     for texts in [INSERT] * 3, [DEFER, ORPHAN], ["DELETE FROM t WHERE rowid = 2"], ["DELETE FROM book"], [INSERT]:
         commit(member, texts)
-    assert member.state_machine._writer._connection is connection
+    assert member.state_machine._octopii_file.writer._connection is connection
 
 
 def test_new_connection_runs_no_view():

@@ -12,7 +12,7 @@ from octopii.sql.engine.recursion import MAX_RECURSION_DEPTH
 from octopii.sql.flags import encode_flags
 from octopii.sql.messages import Counters, Execute, Failure, Statement, encode
 from octopii.testing.cluster import LocalCluster
-from tests.sql.member import Member, execute
+from tests.sql.member import Member, execute, pretend_cluster_version
 
 NAMES = ["legacy_alter_table", "query_only", "recursive_triggers"]
 RECURSIVE = encode_flags({"recursive_triggers"})
@@ -136,7 +136,7 @@ def test_migration_stops_before_its_drop_until_the_cluster_is_upgraded(cluster, 
     with closing(sql.connect(cluster.client, transactions="sqlite3")) as db:
         db.executescript(SCHEMA)
         with monkeypatch.context() as patch:
-            patch.setattr("octopii.sql.state_machine.cluster_version_of", lambda _: 5)
+            pretend_cluster_version(patch, cluster, 5)
             with pytest.raises(sql.NotSupportedError, match="before cluster version 6: upgrade all members"):
                 db.executescript(";".join(REBUILD))
         db.executescript(";".join(REBUILD))
@@ -156,7 +156,7 @@ def test_statement_that_compiles_only_without_the_flag_fails_alike_on_all_member
 def test_replace_with_a_slow_trigger_is_not_quick():
     """The flag lets it fire a trigger for DELETE, which must not run on the node's thread."""
     member = Member(TABLE, "CREATE TRIGGER slow AFTER DELETE ON pet BEGIN SELECT replace(old.id, 1, 2); END")
-    with closing(QuickRules(member.state_machine._path, [])) as rules:
+    with closing(QuickRules(member.state_machine._octopii_file.path, [])) as rules:
         assert rules.allows(Statement(RECURSIVE + "INSERT INTO pet VALUES (1)"))
         assert not rules.allows(Statement(RECURSIVE + REPLACE))
 

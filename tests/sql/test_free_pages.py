@@ -166,7 +166,7 @@ def test_a_compaction_keeps_a_transaction_whose_deletes_are_only_tried():
     member = Member(*TABLES, *ROWS)
     member.begin("DELETE FROM t")
     member.state_machine.compact()
-    assert member.state_machine._trial.position == 1
+    assert member.state_machine._octopii_file.trial.position == 1
 
 
 @pytest.mark.skipif(not checkpoints.IS_SUPPORTED, reason="this SQLite copies its log within the commit")
@@ -205,7 +205,9 @@ def test_members_that_shrink_at_different_times_give_the_same_results(monkeypatc
         member = Member(*TABLES, *ROWS)
         commands = [encode(Execute([Statement(sql)], turn=0)) for sql in statements]
         machine = member.state_machine
-        runs.append([(decode_reply(machine.apply(each)), machine._writer.row_changes.total) for each in commands])
+        runs.append(
+            [(decode_reply(machine.apply(each)), machine._octopii_file.writer.row_changes.total) for each in commands]
+        )
         sizes.append(pages(member)[1])
     assert all(isinstance(applied.reply, Result) for applied, _ in runs[0])
     assert runs[0] == runs[1]

@@ -40,7 +40,7 @@ from octopii.testing.cluster import LocalCluster
 from octopii.version import CLUSTER_VERSION
 from tests.node.cluster import wait_for_cluster_version
 from tests.sql.long_queries import numbers
-from tests.sql.member import Member
+from tests.sql.member import Member, pretend_cluster_version
 from tests.sql.process_memory import anonymous_memory_mib
 
 MAX_COMMAND_BYTES = 4096
@@ -291,7 +291,7 @@ def test_an_abandoned_upload_is_deleted():
     member.store.end_leases([LEASE])
     member.state_machine.compact()
     assert len(member.snapshot()) == size
-    assert not member.state_machine._writer.in_transaction
+    assert not member.state_machine._octopii_file.writer.in_transaction
 
 
 @pytest.mark.parametrize("data", [b"\xff\xff\xff\xff", b"\0\0\0\1\xc1", b"\0\0\0\5\x92"])
@@ -345,7 +345,7 @@ def test_script_loses_no_insert_before_the_cluster_has_left_version_1(octopii_cl
     with closing(sql.connect(cluster.client, transactions="optimistic", autocommit=True)) as db:
         db.execute("CREATE TABLE t (n)")
         with monkeypatch.context() as patch:
-            patch.setattr("octopii.sql.state_machine.cluster_version_of", lambda _: 1)
+            pretend_cluster_version(patch, cluster, 1)
             db.executescript("BEGIN;" + "INSERT INTO t VALUES (1);" * 5)
         db.commit()
         assert db.execute("SELECT count(*) FROM t").fetchall() == [(5,)]
@@ -363,7 +363,7 @@ def test_node_that_has_not_left_version_1_cannot_vouch_for_the_turn(octopii_clus
     with closing(sql.connect(cluster.client, transactions="locking", autocommit=True)) as db:
         db.executescript("BEGIN; CREATE TABLE t (n);")
         with monkeypatch.context() as patch:
-            patch.setattr("octopii.sql.state_machine.cluster_version_of", lambda _: 1)
+            pretend_cluster_version(patch, cluster, 1)
             patch.setattr(Channel, "query", record)
             db.execute("SELECT * FROM t")
         assert asked[-2:] == ["stale", "linearizable"]

@@ -90,7 +90,7 @@ class OpenTrial:
     def commit(self, member):
         """Return the reply, and the hash of the changed rows."""
         message = Commit(Transaction(0.0, SEED, self.statements, self.expected, True, 0))
-        return member.state_machine.apply(encode(message)), member.state_machine._writer.row_changes.total
+        return member.state_machine.apply(encode(message)), member.state_machine._octopii_file.writer.row_changes.total
 
 
 @pytest.mark.parametrize(
@@ -216,7 +216,7 @@ def test_commit_keeps_no_write_that_ran_under_lower_limits(monkeypatch, is_quick
     limits = []
 
     def limit():
-        limits.append(member.state_machine._writer._connection.limit(apsw.SQLITE_LIMIT_LENGTH))
+        limits.append(member.state_machine._octopii_file.writer._connection.limit(apsw.SQLITE_LIMIT_LENGTH))
         return limits[-1]
 
     class WithLimit(sql.SqliteStateMachine):
@@ -237,7 +237,7 @@ def test_quick_statement_is_compiled_apart_from_that_of_the_commit():
     """The limit on values also applies to the texts in a compiled statement."""
     member = Member("CREATE TABLE other (a)")
     trial = OpenTrial(member, INSERT, "a")
-    statistics = member.state_machine._writer._connection.cache_stats
+    statistics = member.state_machine._octopii_file.writer._connection.cache_stats
     before = statistics()["misses"]
     assert None not in (trial.run("b"), trial.run("c"))
     assert statistics()["misses"] == before + 1
@@ -292,7 +292,7 @@ def test_file_keeps_its_lock_when_a_connection_is_replaced():
     quickly(member, read(BY_KEY, 8000))
     member.execute("CREATE TABLE other (a)")
     member.query(query)
-    path = member.state_machine._path
+    path = member.state_machine._octopii_file.path
     look = "import sqlite3, sys; db = sqlite3.connect(sys.argv[1]); db.execute('SELECT * FROM other'); db.close()"
     subprocess.run([sys.executable, "-c", look, path], check=True)
     assert os.path.exists(f"{path}-wal")

@@ -61,7 +61,7 @@ def test_file_that_cannot_be_written_is_a_fault(tmp_path, monkeypatch):
 def test_damaged_r_tree_is_a_fault():
     """SQLite has the same code for a full-text index that does not fit its external table."""
     member = Member("CREATE VIRTUAL TABLE r USING rtree(id, low, lifts)", "INSERT INTO r VALUES (1, 1, 1)")
-    with closing(apsw.Connection(member.state_machine._path)) as disk:
+    with closing(apsw.Connection(member.state_machine._octopii_file.path)) as disk:
         disk.execute("UPDATE r_node SET data = CAST(x'ffffffff' || substr(data, 5) AS BLOB)")
     with pytest.raises(OSError, match="CORRUPT_VTAB"):
         member.execute("INSERT INTO r VALUES (2, 2, 2)")

@@ -144,7 +144,7 @@ def test_now_of_sql_keeps_running_without_writes(octopii_cluster, monkeypatch, t
         cluster.advance(MONTH)
         db.execute(text).fetchall()
         later = time.time() + 3600
-        monkeypatch.setattr("octopii.sql.state_machine.time", type("Time", (), {"time": lambda: later}))
+        monkeypatch.setattr("octopii.sql.client_queries.time", type("Time", (), {"time": lambda: later}))
         seen = {datetime.fromisoformat(db.execute(text).fetchone()[0] + "Z").timestamp() for _ in range(20)}
         assert list(seen) == [pytest.approx(later + 31 * DAY, abs=2)]  # repeated statements take a quicker path
 

@@ -1,8 +1,9 @@
 """A short hash of the user's code, which tells two releases of a state machine apart.
 
-It covers the names of the classes, the modules that define them and their bases, and the user's own modules that these
-import. Paths, comments, docstrings, formatting and the version of Python do not count. Octopii and the standard library
-are left out, and other installed packages are described separately (`packages.py`).
+It covers the names of the classes, the modules that define them and their bases, the user's own modules that these
+import, and the scripts of a class with tables, which may come from other files. Paths, comments, docstrings, formatting
+and the version of Python do not count. Octopii and the standard library are left out, and other installed packages are
+described separately (`packages.py`).
 
 Up to release 1.8, a class without transactions needed no keyword. So the data of a program that says
 `transactional=False` may have been written by the same code without these words, and such a program has a second hash.
@@ -23,6 +24,7 @@ from typing import NamedTuple
 
 import xxhash
 
+from octopii.machine_api.database import tables_of
 from octopii.program.packages import NOT_INSTALLED, is_installed, package_versions
 from octopii.state_machine import StateMachine, find_parts, unwrap
 from octopii.typed.method import Method
@@ -65,15 +67,22 @@ def imported_packages(state_machine: StateMachine) -> dict[str, str]:
 
 
 def _read_code(state_machine: StateMachine) -> _Code:
-    parts = [("", state_machine), *find_parts(state_machine)]
+    parts = find_parts(state_machine)
+    classes = frozenset((place, type(unwrap(part))) for place, part in [("", state_machine), *parts])
+    # Stored data names its program, so a schema keeps the spelling under which release 1.8 has hashed it.
+    schemas = frozenset(
+        f"{place}tables:Tables{database.schema_hash()}"
+        for place, part in parts
+        if (database := tables_of(part)) is not None
+    )
     with _hashing:
-        return _hash_classes(frozenset((place, type(unwrap(part))) for place, part in parts))
+        return _hash_classes(classes, schemas)
 
 
 @functools.lru_cache(_REMEMBERED_PROGRAMS)
-def _hash_classes(parts: frozenset[tuple[str, type]]) -> _Code:
+def _hash_classes(parts: frozenset[tuple[str, type]], schemas: frozenset[str]) -> _Code:
     bases = {base for _, cls in parts for base in cls.__mro__}
-    names = sorted(place + cls.__name__ for place, cls in parts)
+    names = sorted([*(place + cls.__name__ for place, cls in parts), *schemas])
     # Without its keyword, such a class would inherit transactions, and so be another program.
     overriding = {base.__name__ for base in bases if any(map(is_declared, base.__bases__))}
     installed: dict[str, str | None] = {}

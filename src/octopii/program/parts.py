@@ -5,9 +5,10 @@ from typing import Literal
 
 import msgspec
 
+from octopii.machine_api.database import HasDatabase
 from octopii.state_machine import StateMachine
 from octopii.typed.machine import TypedStateMachine, declared_types
-from octopii.typed.parts import is_database, routed_parts
+from octopii.typed.parts import routed_parts
 
 
 class Part(msgspec.Struct, frozen=True):
@@ -34,7 +35,7 @@ def describe_parts(state_machine: StateMachine, *, has_state: bool) -> list[Part
             fields = {field: _count_items(values.get(field)) for field in declared_types(type(part))}
             parts.append(Part(prefix, name, "typed", fields))
         else:
-            parts.append(Part(prefix, name, "sql" if is_database(part) else "custom"))
+            parts.append(Part(prefix, name, "sql" if isinstance(part, HasDatabase) else "custom"))
     return parts
 
 

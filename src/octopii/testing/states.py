@@ -1,7 +1,8 @@
 """What the checks compare to decide whether two state machines have the same state."""
 
+from octopii.machine_api.database import tables_of
 from octopii.state_machine import SnapshotChunks, StateMachine, snapshot_advice
-from octopii.typed.parts import FIELDS, TABLES, dump_rows, fields_and_tables, routed_parts
+from octopii.typed.parts import routed_parts
 
 
 def comparable_state(state_machine: StateMachine) -> bytes:
@@ -10,14 +11,14 @@ def comparable_state(state_machine: StateMachine) -> bytes:
     Where a row lies in the file depends on when that member has restored a snapshot or returned its free pages.
     """
     parts = [part for _, part in routed_parts(state_machine)]
-    if not any(map(fields_and_tables, parts)):
+    if not any(map(tables_of, parts)):
         return _snapshot(state_machine)
     return b"".join(map(_comparable_part, parts))
 
 
 def _comparable_part(part: StateMachine) -> bytes:
-    if halves := fields_and_tables(part):
-        return dump_rows(halves[TABLES]) + _snapshot(halves[FIELDS])
+    if (database := tables_of(part)) is not None:
+        return database.dump_rows() + _snapshot(database.fields())
     return _snapshot(part)
 
 

@@ -39,7 +39,7 @@ def forget_the_upload(right):
 
 def drop_any_upload(_right):
     """All members delete these statements at a compaction, although their transaction has the turn."""
-    return lambda database: setattr(database, "_upload", None)
+    return lambda database: setattr(database._octopii_file, "upload", None)
 
 
 def commit_no_upload(right):
@@ -47,11 +47,15 @@ def commit_no_upload(right):
     return lambda trial, time: right(trial, time) if trial._upload is None else trial.end()
 
 
-_SQL = "octopii.sql.state_machine"
+_SQL = "octopii.sql"
 BUGS = {
     Mutant("an upload is rolled back", 27, "octopii.sql.engine.trial:Trial.commit", commit_no_upload): "rows instead",
-    Mutant("a compaction drops the upload", 27, f"{_SQL}:SqliteStateMachine.compact", drop_any_upload): "has the turn",
-    Mutant("a snapshot lacks the upload", 27, f"{_SQL}:split_snapshot", forget_the_upload): "state-machine safety",
+    Mutant(
+        "a compaction drops the upload", 27, f"{_SQL}.state_machine:SqliteStateMachine.compact", drop_any_upload
+    ): "has the turn",
+    Mutant(
+        "a snapshot lacks the upload", 27, f"{_SQL}.database_file:split_snapshot", forget_the_upload
+    ): "state-machine safety",
     next(each for each in deploys.MUTANTS if "foreign commands" in each.name): "acknowledged state|machine safety",
 }
 """Each bug, and a part of the failure's text. With the first two bugs, all replicas agree."""

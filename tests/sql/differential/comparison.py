@@ -170,7 +170,7 @@ class Comparison:
 
     def compare_rows(self):
         """Compare what is committed."""
-        paths = [member.state_machine._path for member in self._members]
+        paths = [member.state_machine._octopii_file.path for member in self._members]
         leader, follower, restarted = (_dump(path, with_internals=True) for path in paths)
         assert leader == follower == restarted, "the rows differ"
         for sql, rows in _dump(self._plain_path, with_internals=False).items():

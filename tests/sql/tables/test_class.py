@@ -10,11 +10,12 @@ import tempfile
 import pytest
 
 from octopii import Replicated, TypedStateMachine, command, migrates, sql
+from octopii.machine_api.database import tables_of
 from octopii.machine_api.outbox import run_with_outbox
 from octopii.machines import CompositeStateMachine
+from octopii.sql.tables.database import Tables
 from octopii.state_machine import ClockDriver, SnapshotChunks
 from octopii.testing import ManualClock, NotDeterministic, check_determinism, migrate_state
-from octopii.typed.parts import TABLES, dump_rows, fields_and_tables
 from tests.manual.documents import blocks
 from tests.sql.member import Member
 from tests.sql.tables.ledger import Ledger, filled, saved, variant
@@ -177,7 +178,7 @@ def test_compact_of_a_plain_mixin_can_change_rows_on_a_node():
 def test_override_of_compact_still_lets_the_database_compact(monkeypatch):
     """Unread results of clients would otherwise stay on the disk."""
     calls = []
-    monkeypatch.setattr(sql.SqliteStateMachine, "compact", lambda self: calls.append(None))
+    monkeypatch.setattr(Tables, "compact", lambda self: calls.append(None))
     variant(compact=lambda self: None)().compact()
     assert len(calls) == 1
 
@@ -294,7 +295,7 @@ def test_dump_of_the_rows_tells_similar_values_apart(one, other):
     for value in (one, other):
         ledger = Ledger()
         ledger.db.execute("INSERT INTO entry (value) VALUES (?)", (value,))
-        dumps.append(dump_rows(fields_and_tables(ledger)[TABLES]))
+        dumps.append(tables_of(ledger).dump_rows())
     assert dumps[0] != dumps[1]
 
 

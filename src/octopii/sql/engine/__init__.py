@@ -1,1 +1,42 @@
-"""Runs SQLite on a member, so that the same statements give the same results on every host."""
+"""Runs SQLite on a member, so that the same statements give the same results on every host.
+
+Start with `database`. The connections:
+
+    database            one connection to an SQLite file, and the way of a statement through it
+    trial               a client's transaction that is open on one member, and not committed
+    reads               where the statements of queries run, so that a slow one holds up nobody else
+    quick               runs a known, short statement on the node's thread
+    quick_rules         decides which statements are that short
+    watch               stops the statements of a query, also from another thread
+
+Equal results on every host:
+
+    restrictions        refuses what could differ between hosts, or outlast a transaction
+    connection_state    keeps what a connection remembers from deciding a result
+    vfs                 gives SQLite the replicated time, and its files
+    result_codes        tells the errors that are results from the faults of this host
+    changes             a hash of the rows that a transaction changes, which the members compare
+    like                decides whether a schema permits `PRAGMA case_sensitive_like`
+
+Statements that fail before they do harm:
+
+    budget              the work that a write may do in the log without a trial
+    recursion           bounds a recursion of triggers
+    lost_blocks         finds the hits that FTS3 and FTS4 could not store
+
+Functions:
+
+    calls               lets SQLite call functions in Python
+    mathematics         `sin`, `pow` and the like, with the same digits on every host
+    ranking             the same for the rank of FTS5
+    patterns            `REGEXP` in linear time
+    python_patterns     the same with the results of Python, for Django and SQLAlchemy
+
+The files:
+
+    checkpoints         copies SQLite's write-ahead log into the database
+    wal_limit           keeps reads that overlap from growing that log for ever
+    free_pages          returns the pages of deleted rows to the disk
+    frozen              the bytes of a database as of one moment, for a snapshot
+    dump                its rows in a form that does not depend on where they lie, for comparisons
+"""

@@ -39,16 +39,14 @@ def check_functions(functions: object, libraries: object) -> None:
         raise TypeError(f"sql_libraries has to be a list of names of packages, not {libraries!r:.100}")
 
 
-class LibraryVersions:
-    """A class attribute with the versions of SQLite and of the packages that functions use.
+def library_versions(cls: type) -> str:
+    """Return the versions of SQLite, and of the packages that the functions of a class and its bases use.
 
-    It is computed when a node reads it, so clients neither load these packages nor need them.
+    Only a node asks for them, so clients neither load these packages nor need them.
     """
-
-    def __get__(self, _instance: object, owner: Any) -> str:
-        listed = (name for each in owner.__mro__ for name in vars(each).get("sql_libraries", ()))
-        names = sorted({*_LIBRARIES, *listed})
-        return "-".join((*map(_load, names), f"sqlite{apsw.sqlite_lib_version()}"))
+    listed = (name for each in cls.__mro__ for name in vars(each).get("sql_libraries", ()))
+    names = sorted({*_LIBRARIES, *listed})
+    return "-".join((*map(_load, names), f"sqlite{apsw.sqlite_lib_version()}"))
 
 
 @cache

@@ -2,38 +2,36 @@
 
 The first bytes of a call tell a typed call from a message of `octopii.sql`, which goes to the tables. A snapshot is
 nested like that of a composite: the SQLite file, and then the fields. So of a node's parts, only a pre-copy has to know
-that there are two halves (`machines/split.py`).
+that there are two halves (`machines/split.py`). It reaches them through `ClassDatabase`.
 """
 
 import functools
 import inspect
 import sqlite3
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from contextlib import suppress
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, TypeVar
 
 from xxhash import xxh3_64_hexdigest
 
-from octopii.machine_api.background import BackgroundQuery, background_queries, begin_query
+from octopii.machine_api.background import BackgroundQuery, background_queries
 from octopii.machine_api.cleanup import cleanup_commands
-from octopii.machine_api.outbox import ACTIVE
-from octopii.machine_api.quick import query_quickly
+from octopii.machine_api.database import FIELDS, TABLES, ClassDatabase, HasDatabase
 from octopii.machine_api.snapshot_format import SQLITE_HEADER
 from octopii.machines.composite import SQL_MESSAGE, nested_snapshot, read_nested, verify_parts
 from octopii.sql.cleanup import only_deletes
+from octopii.sql.client_queries import parse_query, tries_write
+from octopii.sql.engine.calls import check_functions, library_versions
 from octopii.sql.engine.reads import only_reads
 from octopii.sql.messages import Result, Statement
+from octopii.sql.tables.access import COMMAND, QUERY, REFUSALS, Access, Mode
 from octopii.sql.tables.database import Tables
 from octopii.sql.tables.db import Db
 from octopii.sql.tables.transaction import CommandTransaction
-from octopii.state_machine import Buffer, Clock, Snapshot, StateMachine, environment_of, pass_clock, restore_snapshot
+from octopii.state_machine import Buffer, Clock, Snapshot, StateMachine, environment_of, restore_snapshot
 from octopii.typed.encoding.layouts import MAX_CACHED_LAYOUTS
-from octopii.typed.leniency import is_creating
 from octopii.typed.machine import Replicated, declared_types, standard
-from octopii.typed.method import is_in_query
-from octopii.typed.parts import FIELDS, TABLES, fields_and_tables, is_database, retire, write_detector
 from octopii.typed.tracking.state import TrackedState
 from octopii.typed.transactional import ALWAYS_TRANSACTIONAL
 
@@ -45,36 +43,8 @@ _FINAL: Final = ("apply", "query", "snapshot", "verify_snapshot", "restore", "mi
 _SETTINGS: Final = frozenset({"db", "schema", "sql_functions", "sql_libraries"})
 
 
-@dataclass(slots=True)
-class _Access:
-    """The tables of one object, and what is using them at the moment."""
-
-    tables: Tables
-    transaction: CommandTransaction | None = None
-    """That of the running command."""
-    command_thread: int = 0
-    """The thread of that command. A plain object has no apply thread."""
-    is_forbidden: bool = False
-    """Whether a migration or a cached property is running."""
-
-    @contextmanager
-    def forbidden(self) -> Iterator[None]:
-        """Refuse statements within the block."""
-        was_forbidden = self.is_forbidden
-        self.is_forbidden = True
-        try:
-            yield
-        finally:
-            self.is_forbidden = was_forbidden
-
-    def require_no_command(self) -> None:
-        """Raise `RuntimeError` within a command, whose transaction a snapshot or a client's statement would end."""
-        if self.transaction is not None:
-            raise RuntimeError("a command can reach the tables only through self.db")
-
-
 @cleanup_commands(only_deletes)
-class ReplicatedWithTables(Replicated):
+class ReplicatedWithTables(Replicated, HasDatabase):
     """A `Replicated` class with SQL tables. A command changes its fields, rows and jobs together, or none of them.
 
     Commands and queries run SQL with `self.db`, and other programs with `octopii.sql.connect`. The class may set
@@ -99,7 +69,7 @@ class ReplicatedWithTables(Replicated):
 
     __slots__ = ("__access",)
     if TYPE_CHECKING:  # at run time, an annotation would declare a field
-        __access: _Access
+        __access: Access
 
     def __init_subclass__(cls, **options: Any) -> None:
         """Raises `TypeError` for an invalid `schema`, and for an override that would leave out the tables."""
@@ -130,11 +100,14 @@ class ReplicatedWithTables(Replicated):
             remedy = "rename it" if name == "db" else "remove its annotation, or rename it"
             raise TypeError(f"{cls.__name__} has tables, so {name} cannot be a field: {remedy}")
         state_machine = super().__new__(cls, *args, **kwargs)
-        state_machine.__access = _Access(state_machine.__new_tables())
+        state_machine.__access = Access(state_machine.__new_tables())
         return state_machine
 
     def __new_tables(self) -> Tables:
-        tables = _tables_class(type(self), tuple(self.schema))()
+        cls = type(self)
+        schema = tuple(self.schema)
+        _check_tables(cls, schema)
+        tables = Tables(cls.__name__, schema, getattr(cls, "sql_functions", ()))
         tables.use_clock(self.clock)
         return tables
 
@@ -149,7 +122,10 @@ class ReplicatedWithTables(Replicated):
         if environment_of(clock).is_replicated and self.__access.tables.is_temporary:
             raise ValueError(f"this {type(self).__name__} has used its tables outside a node: create a new one")
         super().use_clock(clock)
-        pass_clock(clock, "tables", self.__access.tables)
+        self.__access.tables.use_clock(clock)
+
+    def _octopii_database(self) -> ClassDatabase:
+        return _TablesDatabase(self, self.__access)
 
     # --- statements ---------------------------------------------------------------------------------------------------
 
@@ -160,32 +136,22 @@ class ReplicatedWithTables(Replicated):
 
     def __execute(self, statement: Statement) -> Result:
         access = self.__access
-        if access.is_forbidden or is_creating():
-            raise RuntimeError(
-                "a cached_property, __init__ and migrations cannot use db: write a property, a script or a command"
-            )
-        environment = environment_of(self.clock)
-        only_thread = access.command_thread or environment.apply_thread
-        if only_thread and only_thread != get_ident():
-            raise RuntimeError(
-                "db can be used only on the thread that runs commands and queries: call a query through the node, or "
-                "use octopii.sql.connect"
-            )
-        if self._tracker.is_version_1 and self._tracker.is_running:
-            raise RuntimeError("a command can use db only after all members have been upgraded from Octopii 1.0")
-
-        is_query = is_in_query()
-        if access.transaction is not None:
-            if is_query:
-                _require_read(statement)
-            return access.transaction.execute(statement)
-        if not is_query and not environment.is_replicated:  # a test calls `db` of a plain object
+        mode = access.mode(self._tracker)
+        if mode is COMMAND:
+            return access.transaction.execute(statement)  # type: ignore[union-attr]
+        if mode is QUERY:
+            _require_read(statement)
+            return access.tables.read(statement)
+        if mode is Mode.QUERY_IN_COMMAND:
+            _require_read(statement)
+            return access.transaction.execute(statement)  # type: ignore[union-attr]
+        if mode is Mode.REPLICATED_QUERY:
+            _require_read(statement)
+            return access.tables.read_replicated(statement)
+        if mode is Mode.PLAIN_OBJECT:
             result: Result = self._as_command(self.__execute, statement)
             return result
-        _require_read(statement)
-        if ACTIVE.outbox is not None:  # the rows go into the command of another class, or into a digest
-            return access.tables.read_replicated(statement)
-        return access.tables.read(statement)
+        raise RuntimeError(REFUSALS[mode])
 
     def _as_command(self, function: Callable[[Any], Any], argument: Any) -> Any:
         return super()._as_command(functools.partial(self.__run_command, function), argument)
@@ -229,7 +195,8 @@ class ReplicatedWithTables(Replicated):
         """Run a `@query`, or a query of `octopii.sql`."""
         if SQL_MESSAGE.match(command):
             self.__access.require_no_command()
-            return begin_query(self.__access.tables)(command)
+            message = parse_query(command)
+            return self.__access.tables.client_queries.run(message, self.clock)
         return super().query(command)
 
     @standard
@@ -257,16 +224,16 @@ class ReplicatedWithTables(Replicated):
     def snapshot(self) -> Any:
         """Return a frozen view of the tables and the fields."""
         self.__access.require_no_command()
-        return nested_snapshot(self._halves())
+        return nested_snapshot(self.__halves())
 
     def verify_snapshot(self, data: memoryview) -> Iterator[None]:
         """Check the tables and the fields of a snapshot."""
-        return verify_parts(self._halves(), data)
+        return verify_parts(self.__halves(), data)
 
     @standard
     def migrate(self, version: int, data: memoryview) -> Buffer:
         """Leave the fields to `restore`, unless the snapshot is from before the class had tables."""
-        return data if _has_tables(data) else self.__migrate_fields(version, data)
+        return data if _has_tables(data) else _Fields(self, self.__access).migrate(version, data)
 
     @standard
     def restore(self, data: memoryview) -> None:
@@ -276,19 +243,15 @@ class ReplicatedWithTables(Replicated):
         tables = self.__new_tables()
         tables.restore(saved_tables)
         try:
-            restore_snapshot(self._halves()[FIELDS], version=version, data=saved_fields)
+            restore_snapshot(_Fields(self, self.__access), version=version, data=saved_fields)
         except BaseException:
-            retire(tables)
+            tables.retire()
             raise
-        retire(self.__access.tables)
+        self.__access.tables.retire()
         self.__access.tables = tables
 
-    def _halves(self) -> dict[str, StateMachine]:
-        return {TABLES: self.__access.tables, FIELDS: _Fields(self, self.__migrate_fields)}
-
-    def __migrate_fields(self, version: int, data: memoryview) -> Buffer:
-        with self.__access.forbidden():
-            return super().migrate(version, data)
+    def __halves(self) -> dict[str, StateMachine]:
+        return {TABLES: self.__access.tables, FIELDS: _Fields(self, self.__access)}
 
 
 setattr(ReplicatedWithTables, ALWAYS_TRANSACTIONAL, True)
@@ -322,12 +285,12 @@ def _unguarded(cls: type, name: str) -> Callable[[Any], Any] | None:
 
 
 class _Fields(StateMachine):
-    """Saves and restores an object without its tables. `migrate` is that of its fields."""
+    """Saves and restores an object without its tables."""
 
-    def __init__(self, owner: ReplicatedWithTables, migrate: Callable[[int, memoryview], Buffer]) -> None:
+    def __init__(self, owner: ReplicatedWithTables, access: Access) -> None:
         self._owner = owner
         self._wrapped = owner  # so that errors name that class
-        self._migrate = migrate
+        self._access = access
         self.snapshot_version = owner.snapshot_version
 
     def apply(self, command: bytes) -> bytes:
@@ -340,7 +303,8 @@ class _Fields(StateMachine):
         return Replicated.verify_snapshot(self._owner, data)
 
     def migrate(self, version: int, data: memoryview) -> Buffer:
-        return self._migrate(version, data)
+        with self._access.forbidden():
+            return Replicated.migrate(self._owner, version, data)
 
     def restore(self, data: memoryview) -> None:
         Replicated.restore(self._owner, data)
@@ -366,53 +330,54 @@ def _split_snapshot(data: memoryview, own_version: int) -> tuple[memoryview, int
 
 
 @functools.lru_cache(MAX_CACHED_LAYOUTS)
-def _tables_class(owner: type[ReplicatedWithTables], schema: tuple[str, ...]) -> type[Tables]:
-    """Return the class of the owner's tables. Raises `TypeError` if a script fails on an empty database."""
-    # Scripts may come from files, which the hash of the code does not read. But it covers the names of all classes.
-    name = f"Tables{xxh3_64_hexdigest(ascii(schema).encode())}"
-    attributes = {
-        "owner": owner.__name__,
-        "schema": schema,
-        "snapshot_version": 1 + len(schema),  # a standby cannot repeat the statements of a program with other tables
-        "sql_functions": getattr(owner, "sql_functions", ()),
-        "sql_libraries": [library for base in owner.__mro__ for library in vars(base).get("sql_libraries", ())],
-    }
-    cls: type[Tables] = type(name, (Tables,), attributes)
-
+def _check_tables(cls: type[ReplicatedWithTables], schema: tuple[str, ...]) -> None:
+    """Raise `TypeError` for invalid SQL functions, or if a script fails on an empty database."""
+    functions = getattr(cls, "sql_functions", ())
+    check_functions(functions, [library for base in cls.__mro__ for library in vars(base).get("sql_libraries", ())])
     # A new cluster would otherwise find a mistake only at its first statement, and could then take no snapshot.
+    empty = Tables(cls.__name__, schema, functions)
     try:
         with suppress(OSError):  # a host without a temporary directory can still run a node
-            (empty := cls()).restore(memoryview(b""))
-            retire(empty)
+            empty.restore(memoryview(b""))
     except ValueError as error:
         raise TypeError(str(error)) from None
-    return cls
+    empty.retire()
 
 
-def _tables_of(state_machine: ReplicatedWithTables) -> StateMachine:
-    return fields_and_tables(state_machine)[TABLES]
+class _TablesDatabase(ClassDatabase):
+    """A class with tables, as a node sees it."""
 
+    __slots__ = ("_access", "_owner")
 
-@fields_and_tables.register
-def _fields_and_tables(state_machine: ReplicatedWithTables) -> Mapping[str, StateMachine]:
-    return state_machine._halves()
+    tries_write = staticmethod(tries_write)
 
+    def __init__(self, owner: ReplicatedWithTables, access: Access) -> None:
+        self._owner = owner
+        self._access = access
 
-@is_database.register
-def _is_database(_state_machine: ReplicatedWithTables) -> bool:
-    return True
+    def library_versions(self) -> str:
+        return library_versions(type(self._owner))
 
+    def query_quickly(self, query: bytes) -> bytes | None:
+        return self._access.tables.query_quickly(query) if SQL_MESSAGE.match(query) else None
 
-@write_detector.register
-def _write_detector(state_machine: ReplicatedWithTables) -> Callable[[bytes], bool] | None:
-    return write_detector(_tables_of(state_machine))
+    def rows(self) -> StateMachine:
+        return self._access.tables
 
+    def fields(self) -> StateMachine:
+        return _Fields(self._owner, self._access)
 
-@query_quickly.register
-def _query_quickly(state_machine: ReplicatedWithTables, command: bytes) -> bytes | None:
-    return query_quickly(_tables_of(state_machine), command) if SQL_MESSAGE.match(command) else None
+    def retire(self) -> None:
+        self._access.tables.retire()
 
+    def schema_hash(self) -> str:
+        return xxh3_64_hexdigest(ascii(self._access.tables.schema).encode())
 
-@retire.register
-def _retire(state_machine: ReplicatedWithTables) -> None:
-    retire(_tables_of(state_machine))
+    def script_hashes(self) -> Mapping[str, int]:
+        return self._access.tables.script_hashes()
+
+    def repeat_transaction(self, transaction: bytes) -> None:
+        self._access.tables.repeat_transaction(transaction)
+
+    def dump_rows(self) -> bytes:
+        return self._access.tables.dump()
