@@ -68,6 +68,16 @@ def test_paths_comments_docstrings_formatting_and_unused_modules_do_not_count(re
     assert code(release(*edit).Shop()) == "5b5f8fc4cb6e"
 
 
+def test_a_schema_counts_as_it_does_in_release_1_8(release):
+    """That release gives these values. The scripts are set from outside, as if they came from files."""
+    base = "from octopii import sql\nclass Shop(sql.ReplicatedWithTables)"
+    shop = release("class Shop(TypedStateMachine, transactional=False)", base).Shop
+    codes = []
+    for shop.schema in (["CREATE TABLE a (n)"], ["CREATE TABLE a (n)", "CREATE TABLE b (n)"]):
+        codes += [code(shop()), code(CompositeStateMachine({"shop": shop}))]
+    assert codes == ["94031635a2b3", "9f69d9f31707", "561502452da1", "a7532a68a622"]
+
+
 def test_a_class_without_transactions_also_has_its_hash_from_before_the_keyword(release):
     """Release 1.8 gives these values to the class with and without it."""
     assert describe_program(release().Shop()).codes == {"5b5f8fc4cb6e", "e3909f427d0a"}

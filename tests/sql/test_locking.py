@@ -38,6 +38,18 @@ __all__ = ["cluster", "connect"]  # fixtures
 # --- the turn ---------------------------------------------------------------------------------------------------------
 
 
+def test_a_commit_that_a_deferred_key_fails_keeps_the_turn(cluster, connect):
+    """The transaction may go on, so no other writer may come between its statements."""
+    db = connect(foreign_keys=True)
+    db.execute("BEGIN IMMEDIATE")
+    db.execute("CREATE TABLE child (parent REFERENCES t DEFERRABLE INITIALLY DEFERRED)")
+    db.execute("INSERT INTO child VALUES (7)")
+    with pytest.raises(sql.IntegrityError):
+        db.commit()
+    assert len(queue(cluster)) == 1
+    db.rollback()
+
+
 @pytest.mark.slow
 def test_writers_of_all_kinds_never_fail_a_holder(connect):
     """Locking transactions, single writes and optimistic transactions change one row. Only the last may conflict."""

@@ -320,3 +320,12 @@ def test_fields_rows_and_jobs_survive_faults_in_each_phase(seed):
 def test_fields_rows_and_jobs_survive_with_new_seeds(sweep):
     """The same in runs that no test has tried before."""
     sweep(deploy_under_faults)
+
+
+def test_the_number_of_scripts_is_part_of_the_keys_that_members_compare():
+    """A script may change what later commands write. Release 1.8 has these keys too."""
+    scripts = (TABLES, NEW_COLUMN)
+    cluster = running(TemporaryDirectories().provide(depot(0, scripts)))
+    result(cluster, Depot.store.encode("parcel"))
+    (key,) = (key for key in cluster.leader.applier.state.writes.keys.values() if key.startswith("octopii_schema/"))
+    assert key.endswith("/3")
