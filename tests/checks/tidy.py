@@ -62,7 +62,7 @@ WORLD_EXCEPTIONS: dict[str, frozenset[str]] = {
     ),
     "src/octopii/base/fork.py": frozenset({"os"}),
     "src/octopii/machines/asynchronous.py": frozenset({"asyncio"}),  # an event loop of its own, run to its end
-    "src/octopii/environment.py": frozenset({"threading"}),  # a variable for each thread
+    "src/octopii/environment/__init__.py": frozenset({"threading"}),  # a variable for each thread
     "src/octopii/program/code_hash.py": frozenset({"threading"}),  # a lock around the parser
     "src/octopii/program/packages.py": frozenset({"pathlib"}),  # reads the installed packages, once at the start
     "src/octopii/sim/filesystem.py": frozenset({"threading"}),  # a lock, for the threads of a `Walrus`

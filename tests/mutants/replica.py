@@ -111,8 +111,8 @@ def results_with(**lost: Any) -> Callable[[Function], Function]:
     """A snapshot lacks some data."""
 
     def build(right: Function) -> Function:
-        def wrong(runner: Any) -> Any:
-            view = right(runner)
+        def wrong(runner: Any, **options: Any) -> Any:
+            view = right(runner, **options)
             if not isinstance(view, CapturedSnapshot):
                 return view  # it failed, as the right one would have
             return msgspec.structs.replace(view, manifest=msgspec.structs.replace(view.manifest, **lost))
@@ -125,8 +125,8 @@ def results_with(**lost: Any) -> Callable[[Function], Function]:
 def results_without_sessions(right: Function) -> Function:
     """A snapshot lacks the sessions."""
 
-    def wrong(runner: Any) -> Any:
-        view = right(runner)
+    def wrong(runner: Any, **options: Any) -> Any:
+        view = right(runner, **options)
         return msgspec.structs.replace(view, sessions=[]) if isinstance(view, CapturedSnapshot) else view
 
     return wrong

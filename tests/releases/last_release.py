@@ -77,9 +77,41 @@ LEFT_OUT = (
 
 MOVED_IMPORTS = (
     ("tests/conftest.py", "from octopii.compat import deprecation", "from octopii.base import warn as deprecation"),
+    ("tests/typed/test_member_names.py", "import BEFORE_SWITCH, set_within", "import set_within"),
+    *(
+        (f"tests/{name}.py", "environment.writes", "environment.effects")
+        for name in (
+            "sql/differential/members",
+            "sql/test_comparison",
+            "support/probe",
+            "typed/test_nan",
+            "typed/test_plain_python",
+            "typed/test_transactions",
+            "typed/test_unusual_records",
+        )
+    ),
+    ("tests/sql/test_budget.py", "environment.replay_advice", "environment.effects.replay_advice"),
+    ("tests/typed/test_canonical.py", "environment.jobs", "environment.effects.jobs"),
+    ("tests/replica/calls/ways_out.py", ").has_run_statement", ").query_run.has_run_statement"),
+    (
+        "tests/sql/test_frozen.py",
+        "machine.clock.octopii_environment.may_change_code = True\n    return machine",
+        "from octopii.machine_api.snapshot_options import MAY_CHANGE_CODE\n"
+        "    with MAY_CHANGE_CODE.given(machine.clock.octopii_environment, True):\n"
+        "        yield machine",
+    ),
+    (
+        "tests/typed/checked_reuse.py",
+        "standby.clock.octopii_environment.will_restore_again = True\n"
+        "    standby.restore(data)\n"
+        "    standby.clock.octopii_environment.will_restore_again = False",
+        "from octopii.machine_api.snapshot_options import RESTORE, Restore\n"
+        "    with RESTORE.given(standby.clock.octopii_environment, Restore(will_restore_again=True)):\n"
+        "        standby.restore(data)",
+    ),
 )
-"""Support files of the release that import an internal module which has moved, with the old line and the new one.
-No test could run without these files. Empty this when you add a release to `COMMITS`."""
+"""Files of the release that use an internal name which has moved, with the old text and the new one. Without these
+edits, their tests would fail although no behaviour has changed. Empty this when you add a release to `COMMITS`."""
 
 WITHOUT_CHOICE = re.compile(r"(class \w+\((?:[\w.]+, )*(?:octopii\.)?TypedStateMachine(?:, [\w.\[\]]+)*)\)")
 """The head of a class, also within a string, that gets `transactional=False` as the upgrade demands. Remove this and

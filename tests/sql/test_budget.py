@@ -284,7 +284,7 @@ def test_replay_advises_the_earlier_apsw_only_after_a_write_with_a_budget(has_bu
     """Other writes do not depend on a count of steps, unless they are near `MAX_STEPS`."""
     member = create_member()
     execute(member, "CREATE TABLE t AS SELECT 1", has_budget=has_budget)
-    assert ("apsw" in member.environment.replay_advice) is has_budget
+    assert ("apsw" in member.environment.effects.replay_advice) is has_budget
 
 
 @pytest.mark.slow

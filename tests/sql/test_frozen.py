@@ -6,6 +6,7 @@ from pathlib import Path
 import apsw
 import pytest
 
+from octopii.machine_api.snapshot_options import MAY_CHANGE_CODE
 from octopii.sql import SqliteStateMachine
 from octopii.sql.messages import Execute, Read, Result, Statement, encode
 from octopii.testing import ManualClock
@@ -24,8 +25,8 @@ def stopping():
     execute(machine, "CREATE TABLE t (mark, body)")
     execute(machine, FILL)
     execute(machine, "DELETE FROM t WHERE rowid <= 100")
-    machine.clock.octopii_environment.may_change_code = True
-    return machine
+    with MAY_CHANGE_CODE.given(machine.clock.octopii_environment, True):
+        yield machine
 
 
 def has_marks(snapshot, total):

@@ -21,7 +21,7 @@ class Probe(StateMachine):
     def use_clock(self, clock):
         """Announce the fields."""
         super().use_clock(clock)
-        clock.octopii_environment.writes.fields.update(self.fields)
+        clock.octopii_environment.effects.fields.update(self.fields)
 
     def apply(self, command):
         """Run the command, and return the cluster version."""
@@ -33,7 +33,7 @@ class Probe(StateMachine):
         return b"%d" % self.clock.octopii_environment.cluster_version
 
     def _store(self, field, value):
-        name, writes = field.partition("/")[0], self.clock.octopii_environment.writes.sums
+        name, writes = field.partition("/")[0], self.clock.octopii_environment.effects.sums
         before, after = (xxhash.xxh3_64_intdigest(f"{field}{v}".encode()) for v in (self.values.get(name, ""), value))
         self.values[name] = value
         if writes is not None:

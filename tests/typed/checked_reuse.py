@@ -3,6 +3,7 @@
 from unittest import mock
 
 from octopii import TypedStateMachine
+from octopii.machine_api.snapshot_options import RESTORE, Restore
 from octopii.typed.tracking.nodes import children
 from tests.typed.generated_types import describe
 
@@ -15,9 +16,8 @@ def _records(state_machine):
 
 def load_ahead(standby, data):
     """Restore a snapshot as a standby does before the switch."""
-    standby.clock.octopii_environment.will_restore_again = True
-    standby.restore(data)
-    standby.clock.octopii_environment.will_restore_again = False
+    with RESTORE.given(standby.clock.octopii_environment, Restore(will_restore_again=True)):
+        standby.restore(data)
     return standby
 
 

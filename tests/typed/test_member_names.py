@@ -5,8 +5,9 @@ from contextlib import nullcontext
 
 import pytest
 
+from octopii.machine_api.snapshot_options import RESTORE, Restore
+from octopii.state_machine import SnapshotChunks, restore_snapshot
 from octopii.testing import migrate_state
-from octopii.typed.evolution.member_names import BEFORE_SWITCH, set_within
 from tests.typed.edits import load
 
 TEXT = "class Status(str, Enum): OPEN = 'open'; PAID = 'paid'"
@@ -33,8 +34,11 @@ class App(TypedStateMachine, transactional=False):
 
 
 def kept(enum, condition, *, new_enum=None, before_switch=False):
-    with set_within(BEFORE_SWITCH, before_switch):
-        return migrate_state(load((new_enum or enum) + NEW.format(condition))(), load(enum + OLD)()).orders
+    new = load((new_enum or enum) + NEW.format(condition))()
+    data = bytes(SnapshotChunks(load(enum + OLD)().snapshot()))
+    with RESTORE.given(new.clock.octopii_environment, Restore(is_before_switch=before_switch, needs_enum_choice=True)):
+        restore_snapshot(new, version=1, data=memoryview(data))
+    return new.orders
 
 
 def warns():

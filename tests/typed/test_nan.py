@@ -82,7 +82,7 @@ class Member:
     def run(self, action):
         """Return the encoded result of a command, and the digest of its writes."""
         self.action = action
-        sums = self.box.clock.octopii_environment.writes.sums = {}
+        sums = self.box.clock.octopii_environment.effects.sums = {}
         result = self.box.apply(type(self.box).run.encode())
         return result, sum(sums.values()) % 2**64
 

@@ -102,7 +102,7 @@ def expect(model, seed, fields, transactional):
 def reported(state_machine):
     return {
         key: value % 2**64
-        for key, value in state_machine.clock.octopii_environment.writes.sums.items()
+        for key, value in state_machine.clock.octopii_environment.effects.sums.items()
         if value % 2**64
     }
 
@@ -121,7 +121,7 @@ def compare(seed):
         return [describe(getattr(state, name)) for name in fields]
 
     live, unread = cls(), []
-    live.clock.octopii_environment.writes.sums = {}
+    live.clock.octopii_environment.effects.sums = {}
     for number in range(seed * COMMANDS, (seed + 1) * COMMANDS):
         found = outcome(lambda call: cls.run.decode(live.apply(call)), cls.run.encode(number))
         assert found == expect(model, number, fields, transactional), f"seed {seed}"
@@ -141,7 +141,7 @@ def compare(seed):
 
     # Another way to the same state reports the same writes.
     direct = cls()
-    direct.clock.octopii_environment.writes.sums = {}
+    direct.clock.octopii_environment.effects.sums = {}
     direct._as_command(lambda _: [setattr(direct, name, copy.deepcopy(getattr(live, name))) for name in fields], None)
     assert reported(direct) == reported(live), f"seed {seed}"
     tree = [live._tracker.root]

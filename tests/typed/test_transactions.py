@@ -260,10 +260,10 @@ def test_different_writes_have_different_hashes(one, other):
     hashes = []
     for code in (one, other):
         bank = Bank()
-        bank.clock.octopii_environment.writes.sums = {}
+        bank.clock.octopii_environment.effects.sums = {}
         bank.run(code)
         hashes.append(
-            {key: value % 2**64 for key, value in bank.clock.octopii_environment.writes.sums.items() if value % 2**64}
+            {key: value % 2**64 for key, value in bank.clock.octopii_environment.effects.sums.items() if value % 2**64}
         )
     assert hashes[0] != hashes[1]
 

@@ -57,7 +57,7 @@ def restored(cls, snapshot):
 
 
 def effect(state_machine, code):
-    state_machine.clock.octopii_environment.writes.sums = writes = {}
+    state_machine.clock.octopii_environment.effects.sums = writes = {}
     return state_machine.run(code), sum(writes.values()) % 2**64
 
 

@@ -31,7 +31,7 @@ def check_acknowledged(applier: Applier, later: Iterable[Entry], *, is_archive: 
     # The caller has asked for a different state from the first skipped entry on.
     if found is not None and all(found.last < skipped for skipped in applier.skipped):
         remedies = ["use the code, packages, files and variables that it had, and any --skip-entry"]
-        if advice := applier.state_machine.clock.octopii_environment.replay_advice:
+        if advice := applier.state_machine.clock.octopii_environment.effects.replay_advice:
             remedies.insert(0, advice)
         if is_archive:  # one generation can have the commands of two environments
             remedies.append(

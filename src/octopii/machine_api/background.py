@@ -16,7 +16,7 @@ from types import MethodType
 from typing import Any, Final, TypeAlias, TypeVar
 from weakref import WeakKeyDictionary
 
-from octopii.state_machine import Clock, StateMachine, environment_of
+from octopii.state_machine import Clock, StateMachine
 
 S = TypeVar("S", bound=StateMachine)
 
@@ -96,9 +96,11 @@ def watch_query(clock: Clock, on_slow: Callable[[str], None] | None) -> None:
 
     This is for queries that stay in C, where the node cannot interrupt them. While the query is slow, the node's thread
     calls `on_slow(overdue)` with the reason why it has to be interrupted, or "". A last call may come after the query
-    has returned.
+    has returned. Nothing is reported outside a replica's queries, for example in a `digest` that reads rows.
     """
-    environment_of(clock).on_slow_query = on_slow
+    run = clock.octopii_environment.query_run
+    if run is not None:
+        run.on_slow = on_slow
 
 
 def finish_query(query: BackgroundQuery, clock: Clock) -> bytes:

@@ -1,6 +1,7 @@
 """The jobs that the running command has enqueued. They exist once the command has succeeded.
 
 The code that applies commands makes its outbox the `ACTIVE` one of its thread. That is how `task.enqueue` finds it.
+Jobs are one of the effects of a command; environment/effects.py lists them all, and says where each one goes.
 """
 
 import threading

@@ -1,7 +1,15 @@
-"""What `next_wakeup` may return. A node and `octopii check --run` share this rule."""
+"""How a node asks for `next_wakeup`, and what that may return. `octopii check --run` shares the rule."""
 
 import contextlib
 import math
+from collections.abc import Callable
+from typing import Final
+
+from octopii.environment.call_options import CallOption
+from octopii.state_machine import StateMachine
+
+ASK_PART: Final = CallOption[Callable[[StateMachine], float | None] | None]("octopii.ask_part", lambda: None)
+"""While a node asks for the next wake-up: how to ask one part, so that its faults do not hide the other parts."""
 
 
 class InvalidWakeup(ValueError):

@@ -45,7 +45,7 @@ from octopii.sql.messages import (
     encode,
 )
 from octopii.sql.uploads import UploadFile
-from octopii.state_machine import Clock, cluster_version_of, environment_of, locks_of, read_seed
+from octopii.state_machine import Clock, cluster_version_of, environment_of, locks_of, sql_seed
 from octopii.version import SQL_GUARDS_VERSION, SQL_JOBS_VERSION, TRANSACTIONS_VERSION
 
 Outcome = Result | Failure | Committed | Conflict | NeedsTry
@@ -107,13 +107,13 @@ class ClientCommands:
         """Run statements that were not tried. They get their time and their seed here."""
         file = self._file
         environment = environment_of(clock)
-        seed = read_seed(clock)
+        seed = sql_seed(clock)
         transaction = Transaction(clock.now(), seed, message.statements, [], message.foreign_keys, message.turn)
         has_budget = message.has_budget and file.writer.cluster_version >= SQL_GUARDS_VERSION
         if has_budget:
             # Another version of apsw counts steps differently, so a replay may lose a write that was near its budget,
             # or apply it twice.
-            environment.replay_advice = REPLAY_ADVICE
+            environment.effects.replay_advice = REPLAY_ADVICE
         transaction = under_version(transaction, environment.cluster_version)
         has_turn = holds_turn(clock, transaction.turn)
         if not has_turn and _has_to_wait(transaction, clock):

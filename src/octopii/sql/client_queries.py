@@ -33,7 +33,7 @@ from octopii.sql.messages import (
     encode,
 )
 from octopii.sql.tokens import main_verb
-from octopii.state_machine import Clock, logged_time, read_seed
+from octopii.state_machine import Clock, logged_time, sql_seed
 from octopii.version import TRANSACTIONS_VERSION
 
 LONG_TRIAL_STATEMENTS = 32
@@ -83,13 +83,14 @@ class ClientQueries:
         # Replicated time stands still between log entries.
         now = max(logged, time.time() + environment.skipped_seconds())
         if isinstance(message, Read):
-            result = file.reader.read(message.statement, clock, time=now, seed=read_seed(clock))
+            result = file.reader.read(message.statement, clock, time=now, seed=sql_seed(clock))
             return encode(IsSlow()) if message.only_if_quick and isinstance(result, BackgroundQuery) else result
 
         turn = message.transaction.turn if type(message) is Try and message.may_wait else None
         if turn and not holds_turn(clock, turn):
             return LockWait(*TURN, turn, encode(Busy()))
-        environment.has_run_statement = True
+        if environment.query_run is not None:
+            environment.query_run.has_run_statement = True
         file.writer.allows_pages = environment.cluster_version >= TRANSACTIONS_VERSION
         if isinstance(message, Try):
             transaction = message.transaction

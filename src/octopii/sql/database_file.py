@@ -16,6 +16,7 @@ from typing import Final
 
 from octopii.environment import Environment
 from octopii.machine_api.snapshot_format import SQLITE_HEADER
+from octopii.machine_api.snapshot_options import MAY_CHANGE_CODE, RESTORE
 from octopii.sql.engine.calls import Functions
 from octopii.sql.engine.database import Database
 from octopii.sql.engine.free_pages import has_few_free_pages
@@ -112,7 +113,7 @@ class DatabaseFile:
         self.follow_cluster_version(environment.cluster_version)
         # While a pre-copy compares two programs, the changed rows get a second, stricter hash. An open trial has hashed
         # its rows under the previous setting, so a commit must not continue that trial.
-        is_precopied = environment.writes.commits is not None
+        is_precopied = environment.effects.commits is not None
         changes = self.writer.row_changes
         if changes is not None and changes.is_strict != is_precopied:
             self.trial.end()
@@ -127,13 +128,13 @@ class DatabaseFile:
         if failure is not None:
             return failure
 
-        tally = environment.writes
+        effects = environment.effects
         changes = writer.row_changes
-        if changes is not None and tally.sums is not None:
-            tally.changed_rows += changes.total
-            if tally.commits is not None:
+        if changes is not None and effects.sums is not None:
+            effects.changed_rows += changes.total
+            if effects.commits is not None:
                 is_partial = changes.is_partial or writer.is_schema_stale
-                tally.commits.append(None if is_partial else changes.ordered)
+                effects.commits.append(None if is_partial else changes.ordered)
         if writer.may_have_deleted:
             self.shrink(environment)
         return None
@@ -156,7 +157,7 @@ class DatabaseFile:
         writer = self.writer  # this creates the file, if nothing has used it yet
         self.shrink(environment)
         # A stop or a deploy waits for its snapshot, so it is worth a moment to spare the copy.
-        is_awaited = environment.may_change_code and not writer.is_checkpointing
+        is_awaited = MAY_CHANGE_CODE.get(environment) and not writer.is_checkpointing
         if is_awaited and self.upload is None and has_few_free_pages(self.path):
             self.trial.end()
             writer.shrink()
@@ -171,7 +172,7 @@ class DatabaseFile:
         path = self._new_path()
         with open(path, "wb") as file:
             for start in range(0, len(pages), _WRITTEN_BYTES):
-                if start and environment.restores_ahead:
+                if start and RESTORE.get(environment).is_ahead:
                     os.fsync(file)  # or the system writes gigabytes at once later, and the log's syncs wait for that
                 file.write(pages[start : start + _WRITTEN_BYTES])
         trial = _open_for_writing(path)

@@ -25,7 +25,7 @@ class Locked(Echoing):
         """Run a statement for the holder, and let the others wait."""
         if command != self.holder:
             return LockWait("lock", "name", ord(command), b"busy")
-        environment_of(self.clock).has_run_statement = True
+        environment_of(self.clock).query_run.has_run_statement = True
         return command
 
 

@@ -43,7 +43,7 @@ class Till(StateMachine):
     @background_queries
     def query(self, command):
         if b"statement" in command:
-            environment_of(self.clock).has_run_statement = True
+            environment_of(self.clock).query_run.has_run_statement = True
         return Report(self) if b"slow" in command else self.paid
 
     def snapshot(self):

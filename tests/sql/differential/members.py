@@ -29,14 +29,14 @@ def create_member(turn=None, cluster_version=CLUSTER_VERSION):
     member.state_machine.use_clock(ManualClock(FUTURE))
     member.environment.cluster_version = cluster_version
     member.environment.locks = turn
-    member.environment.writes.sums = {}
+    member.environment.effects.sums = {}
     return member
 
 
 def apply(member, command):
     """Return what members compare: the result of a command, and the hash of all rows that were changed so far."""
     member.state_machine.clock.next_entry()
-    return member.state_machine.apply(command), member.environment.writes.changed_rows
+    return member.state_machine.apply(command), member.environment.effects.changed_rows
 
 
 def replay(log, cluster_version):

@@ -6,6 +6,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from octopii import CommandError, command, query
+from octopii.base.seeds import QueryNumbers
+from octopii.environment.query_run import QueryRun
 from octopii.sql.engine import database
 from octopii.sql.messages import Execute, Statement, encode
 from octopii.state_machine import ClockDriver
@@ -213,8 +215,10 @@ def test_now_follows_the_clock():
 def test_query_counts_as_reading_the_clock_only_if_its_statement_does(statement, reads_time):
     """A node runs such a query again with a current time."""
     ledger = Ledger()
+    run = QueryRun(QueryNumbers(b""))
+    ledger.clock.octopii_environment.query_run = run
     ledger.select(statement)
-    assert ledger.clock.octopii_environment.has_read_time is reads_time
+    assert run.has_read_time is reads_time
 
 
 def test_random_differs_between_commands():

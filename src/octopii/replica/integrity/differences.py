@@ -5,7 +5,7 @@ from collections.abc import Iterable
 
 import msgspec
 
-from octopii.environment import RESULT_MARK
+from octopii.environment.effects import RESULT_MARK
 from octopii.replica.apply.write_digests import MAX_NAMED_FIELDS, Column, Comparison, differing_writes, field_names
 from octopii.replica.core.local_node import LocalNode
 from octopii.replica.integrity.suspects import Suspects

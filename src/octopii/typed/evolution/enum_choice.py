@@ -11,16 +11,12 @@ import functools
 import operator
 from collections import abc, deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from contextvars import ContextVar
 from typing import Any, Final, Literal, TypeAlias
 
 from octopii.typed.encoding.sorted_sets import SortedFrozenSet, SortedSet
 from octopii.typed.evolution.member_names import FlagNames, MemberName
 from octopii.typed.evolution.plain import PlainRecord, name_member, plain_flag
 from octopii.typed.evolution.shapes import Shape, ShapeNode, alternatives, shape_from_type
-
-NEEDS_ENUM_CHOICE = ContextVar("needs_enum_choice", default=False)
-"""Whether a migration without `enums` is refused. If not, it may have run on this snapshot before, with names."""
 
 EnumChoice: TypeAlias = tuple[type[enum.Enum], ...] | Literal["names"]
 

@@ -17,9 +17,6 @@ from typing import Any
 from octopii.typed.encoding.sorted_sets import SortedFrozenSet
 from octopii.typed.evolution.shapes import ShapeNode
 
-BEFORE_SWITCH = ContextVar("before_switch", default=False)
-"""Whether the state is being loaded for a program that is not active yet, so that a migration may be refused."""
-
 ON_MISMATCH: ContextVar[Callable[..., Any] | None] = ContextVar("on_mismatch", default=None)
 """While a migration runs: gets a `MemberName` and each value that it does not equal. A true result makes them equal."""
 

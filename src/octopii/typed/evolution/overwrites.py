@@ -6,11 +6,11 @@ A command cannot store such a record, so the program that wrote a snapshot encod
 import contextlib
 from collections import Counter, defaultdict
 from collections.abc import Iterator
-from contextvars import ContextVar
 from typing import Any
 
 import msgspec
 
+from octopii.machine_api.snapshot_options import RESTORE
 from octopii.typed.encoding.codec import Codec
 from octopii.typed.encoding.none_defaults import or_none
 from octopii.typed.encoding.records import Record
@@ -22,26 +22,18 @@ from octopii.typed.evolution.stored_values import has_slot, slots, visit_encoded
 from octopii.typed.leniency import warn_once
 from octopii.typed.transactional import has_replicated_base, is_declared
 
-SAME_CODE = ContextVar("same_code", default=False)
-"""Whether a node restores a snapshot of its own code. An error could then keep a whole cluster from restarting.
-
-Code whose source cannot be read counts as the same, unless the program has another name.
-"""
-
-STRICT_DEPLOY = ContextVar("strict_deploy", default=False)
-"""Whether a deploy loads the snapshot, and its cluster version gives the strict checks to `transactional=True`."""
-
 
 def report_overwrites(where: str, owner: type, codec: Codec, stored: msgspec.Raw, decoded: Any) -> None:
     """Compare a block of a snapshot with what it was decoded to. `where` names the field, and `owner` is its class.
 
-    Raises `ValueError` for a `Replicated` class unless the snapshot is of the `SAME_CODE`, and for any transactional
-    class in a `STRICT_DEPLOY`. Otherwise it warns.
+    Raises `ValueError` for a `Replicated` class unless the snapshot is of the same code, and for any transactional
+    class in a strict deploy; `Restore` defines both. Otherwise it warns.
     """
-    is_strict = has_replicated_base(owner) or (is_declared(owner) and STRICT_DEPLOY.get())
+    restore = RESTORE.get_for_any_clock()
+    is_strict = has_replicated_base(owner) or (is_declared(owner) and restore.is_strict_deploy)
     for cls, name in _find_overwrites(codec, stored, decoded):
         advice = "Let it set the field only while that has its default, or declare a derived field with compare=False"
-        if is_strict and not SAME_CODE.get():
+        if is_strict and not restore.is_same_code:
             raise ValueError(
                 f"{where}: {cls.__name__}.__post_init__ would overwrite stored values of {name}. {advice}. If you want "
                 "the new values, store them with a @migrates method"

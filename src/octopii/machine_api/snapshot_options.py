@@ -1,0 +1,47 @@
+"""What a node tells the state machines of this package about one snapshot, or one restore."""
+
+from dataclasses import dataclass
+from typing import Final
+
+from octopii.environment.call_options import CallOption
+
+MAY_CHANGE_CODE: Final = CallOption("octopii.may_change_code", bool)
+"""Whether other code may restore the snapshot that is being taken, as after a deploy.
+
+Read it in `snapshot` itself. The function of a frozen snapshot runs later, on another thread, and does not get it.
+"""
+
+
+@dataclass(slots=True, eq=False, kw_only=True)
+class Restore:
+    """The options of one restore, and what it has found. The defaults are those of a restore outside a node."""
+
+    # The checks of typed state. They protect the data, so they hold even in a part that has not been given the clock.
+    is_before_switch: bool = False
+    """Whether the state is being loaded for a program that is not active yet, so that a migration may be refused."""
+    is_strict_deploy: bool = False
+    """Whether that is so, and the cluster version gives the strict checks to `transactional=True`.
+
+    Each typed class decides this by its own clock, for the time in which it loads its fields.
+    """
+    is_same_code: bool = False
+    """Whether a node restores a snapshot of its own code. An error could then keep a whole cluster from restarting.
+
+    Code whose source cannot be read counts as the same, unless the program has another name.
+    """
+    needs_enum_choice: bool = False
+    """Whether a migration without `enums` is refused. If not, it may have run on this snapshot before, with names."""
+
+    # How a standby loads the state.
+    is_ahead: bool = False
+    """Whether other members serve meanwhile, so that sparing the disk beats speed."""
+    will_restore_again: bool = False
+    """Whether a typed class should prepare to reuse the records of this snapshot."""
+    skips_stored_commands: bool = False
+    """Whether the snapshot is of another program, so that commands in it must not run."""
+
+    has_stored_commands: bool = False
+    """Set by a state machine that has found commands in the snapshot, in place of their effect."""
+
+
+RESTORE: Final = CallOption("octopii.restore", Restore)
