@@ -10,9 +10,9 @@ import pytest
 
 from tests.mutants.planting import planted
 from tests.mutants.raft import MUTANTS
-from tests.raft.harness_scenario import parse
 from tests.raft.harness_schedule import Schedule, replay, run_seed, shrink
 from tests.support.sampling import sample
+from tests.support.scenarios import parse
 
 FIXED_SEEDS = 200
 CHUNK = 25

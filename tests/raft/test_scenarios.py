@@ -1,14 +1,12 @@
 """The output of every scenario file is correct: states, logs and messages, line by line."""
 
-import os
 from pathlib import Path
 
 import pytest
 
 from tests.raft import harness_scenario
-from tests.raft.harness_scenario import parse, render, replay, scenario_files
-
-REWRITE = os.environ.get("OCTOPII_REWRITE_SCENARIOS") == "1"
+from tests.raft.harness_scenario import replay, scenario_files
+from tests.support.scenarios import REWRITE, parse, render
 
 
 @pytest.mark.slow_variants
