@@ -20,6 +20,7 @@ command of its predecessor: it inherits a snapshot. `apply/gate.py` enforces tha
 
 `decision.py` has the leader's rules as a pure function, and `switch.py` carries them out. `progress.py` tells operators
 and load balancers how far a deploy is, and `packages.py` which packages a standby lacks.
+The transcripts `tests/replica/scenarios/deploy_*.txt` show these steps entry by entry; begin with `deploy_rolling.txt`.
 
 No deploy counts on a member that does not keep up. Like a standby, a sick member passes its callers on (`referral.py`).
 
