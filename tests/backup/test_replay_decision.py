@@ -46,6 +46,10 @@ CASES = {
         Decision(warning="it is not known"),
     ),
     "this code has taken the next snapshot": (DirectoryFacts(5, {V1}, CODE, next_snapshot=9), CONSENT),
+    "unknown code has taken the next snapshot": (
+        DirectoryFacts(5, {V1}, "", next_snapshot=9),
+        Decision(warning="it is not known"),
+    ),
     "other packages follow unnamed commands": (
         DirectoryFacts(5, {UNNAMED, WITH_RULES}, CODE, package_lists=[RULES]),
         Decision(warning="needs rules==1.0 (here: no rules); acknowledged writes can change"),

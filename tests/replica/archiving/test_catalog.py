@@ -110,3 +110,10 @@ def test_a_contradiction_is_found_many_generations_later():
     add(store, 200, 210)
     with pytest.raises(ConfigError, match="contradict each other"):
         Catalog(store).find(65)
+
+
+def test_a_time_between_two_generations_without_a_gap_belongs_to_the_earlier_one():
+    store = MemoryStore()
+    earlier = add(store, 10, 20)
+    add(store, 20, 30, hour=25)
+    assert Catalog(store).find(from_milliseconds(22 * HOUR)).generation == earlier

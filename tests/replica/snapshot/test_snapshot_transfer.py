@@ -4,6 +4,7 @@ from collections.abc import Callable
 from itertools import count
 
 import pytest
+from msgspec.structs import replace
 
 from octopii.replica.disk.tasks import run_at_once
 from octopii.replica.snapshot.snapshot_transfer import SnapshotReceiver, SnapshotSender
@@ -192,3 +193,28 @@ def test_receiver_ignores_the_sync_of_an_abandoned_snapshot():
     transfer.collect()
     assert not transfer.back
     assert transfer.follower.node.directory.snapshots.newest is None
+
+
+def refusal_of(transfer, offer):
+    """Deliver an offer that the follower has to refuse, and return the reason."""
+    transfer.receive(offer)
+    transfer.collect()
+    (reply,) = transfer.back
+    assert isinstance(reply, peer_messages.SnapshotRefused)
+    assert not transfer.receiver.is_receiving
+    return reply.text
+
+
+@pytest.mark.parametrize(
+    ("changes", "reason"),
+    [({"size": 1 << 62}, "not enough disk space"), ({"manifest": b"?"}, "manifest"), ({"size": 1}, "offered 1 bytes")],
+)
+def test_receiver_refuses_an_offer_that_is_too_large_or_malformed(changes, reason):
+    transfer = Transfer()
+    assert reason in refusal_of(transfer, replace(transfer.there[0], **changes))
+
+
+def test_receiver_refuses_a_snapshot_that_must_not_replace_its_state():
+    transfer = Transfer()
+    transfer.receiver.admit = lambda: False
+    assert "has differed from a receipt" in refusal_of(transfer, transfer.there[0])
