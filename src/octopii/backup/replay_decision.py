@@ -20,11 +20,11 @@ class DirectoryFacts(msgspec.Struct, frozen=True):
     programs: set[ProgramName]
     """The programs that have applied them; the name of an unnamed one is empty."""
     code: str | None = None
-    """The code that has taken the next snapshot; without one, the code that has last served."""
+    """The code that has taken `next_snapshot`; without that, the last code known to have served. None if unknown."""
     last_program: ProgramName = ProgramName()
-    """The program that has last served. It only counts without a next snapshot."""
+    """The program as which that code has served. It only counts without `next_snapshot`."""
     next_snapshot: int = 0
-    """The index of the next snapshot; 0 if there is none."""
+    """The index of the snapshot up to which a trial has replayed the log; 0 if there was no trial."""
     differs: bool = False
     """Whether a trial replay has led to another state than that snapshot has."""
     package_lists: Sequence[dict[str, str]] = ()
@@ -58,19 +58,27 @@ def decide(facts: ReplayFacts, program: Program) -> Decision:
     return Decision(warning=f"{decision.warning}; {_CONSEQUENCE}") if decision.warning else decision
 
 
+def programs_with_other_code(names: Iterable[ProgramName], program: Program) -> list[ProgramName]:
+    """Return the names that contain the hash of other code than this program has."""
+    return sorted(each for each in names if each.code and each.code not in program.codes)
+
+
 def _decide_directory(facts: DirectoryFacts, program: Program) -> Decision:
     if not facts.programs:
-        return Decision()
-    if others := sorted(each for each in facts.programs if each.code not in ("", *program.codes)):
+        return Decision()  # the replay runs none of the user's commands
+    if others := programs_with_other_code(facts.programs, program):
         text = f"the log has commands of program {others[0]} after entry {facts.start}, but this is code {program.code}"
         return Decision(error=f"{text}, {_RISK}")
 
     doubts = _describe_other_environments(facts.programs, facts, program)
     if facts.differs:
+        # Even the same code can lead to another state, for example with other packages. The doubts may name the cause.
         text = f"this code does not lead to the state and results that the node had at entry {facts.next_snapshot}"
         return Decision(error="; ".join([text, *doubts]))
-    if not all(each.code for each in facts.programs):
-        by_node = _decide_by_node(facts, facts.code if facts.code in program.codes else program.code)
+    names_tell_code = all(each.code for each in facts.programs)
+    if not names_tell_code:
+        decide_by_node = _decide_after_trial if facts.next_snapshot else _decide_without_trial
+        by_node = decide_by_node(facts, program)
         if by_node.error:
             return by_node
         doubts.append(by_node.warning)
@@ -94,28 +102,48 @@ def _describe_other_environments(names: Iterable[ProgramName], facts: ReplayFact
     return doubts
 
 
-def _decide_by_node(facts: DirectoryFacts, code: str) -> Decision:
-    """The names in the log do not tell the code, so go by the code that the node has run."""
-    entries, applied_by = f"the entries after {facts.start}", facts.code
-    if not facts.next_snapshot:  # the code that has last served has applied only the commands of its own program
-        others = sorted(each for each in facts.programs - {facts.last_program} if each.base and not each.code)
-        if others and facts.last_program.base and code == applied_by:
-            text = f"the log has commands of program {others[0]}, but this is the code of {facts.last_program}"
-            return Decision(error=f"{text}, {_RISK}")
-        applied_by = None if set(others) == facts.programs else applied_by
-    if not (code and applied_by):
-        text = f"it is not known whether this code has applied {entries}"
-        return Decision(warning=f"{text}; other code may have led to another state")
-    if code == applied_by:
+def _decide_after_trial(facts: DirectoryFacts, program: Program) -> Decision:
+    """Go by the code that has taken the next snapshot, whose state a trial has reached."""
+    if not (program.code and facts.code):
+        return _warn_of_unknown_code(facts)
+    if facts.code in program.codes:
         return Decision()
-    text = f"code {applied_by} has applied {entries}, but this is code {code}"
-    if not facts.next_snapshot:
-        return Decision(error=f"{text}, {_RISK}")
+    # The trial has only compared the end. The state that is wanted lies before that, and a later command may have
+    # overwritten a difference.
     trial = f"both lead to the same state at entry {facts.next_snapshot}, but may differ before it"
-    return Decision(warning=f"{text}; {trial}")
+    return Decision(warning=f"{_describe_other_code(facts, program)}; {trial}")
+
+
+def _decide_without_trial(facts: DirectoryFacts, program: Program) -> Decision:
+    """Go by the code that has last served. That code has applied only the commands of its own program."""
+    is_last_code = facts.code in (program.code, *program.codes)
+    chosen_names = {each for each in facts.programs if each.base and not each.code}
+    others = chosen_names - {facts.last_program}
+    if others and is_last_code and facts.last_program.base:
+        # The user has given this code one name, and the log has commands under another, so those are of other code.
+        text = f"the log has commands of program {min(others)}, but this is the code of {facts.last_program}"
+        return Decision(error=f"{text}, {_RISK}")
+    if others == facts.programs:
+        # The last code has applied none of the commands, so a program that differs from it may be just the right one.
+        return _warn_of_unknown_code(facts)
+    if not (program.code and facts.code):
+        return _warn_of_unknown_code(facts)
+    if is_last_code:
+        return Decision()
+    return Decision(error=f"{_describe_other_code(facts, program)}, {_RISK}")
+
+
+def _warn_of_unknown_code(facts: DirectoryFacts) -> Decision:
+    text = f"it is not known whether this code has applied the entries after {facts.start}"
+    return Decision(warning=f"{text}; other code may have led to another state")
+
+
+def _describe_other_code(facts: DirectoryFacts, program: Program) -> str:
+    return f"code {facts.code} has applied the entries after {facts.start}, but this is code {program.code}"
 
 
 def _decide_archive(facts: ArchiveFacts, program: Program) -> Decision:
+    """A generation has no later snapshot for a trial, so any code that is known to differ is refused."""
     entries = f"the commands after entry {facts.start}"
     doubts = []
     for name, codes in sorted(facts.codes.items()):

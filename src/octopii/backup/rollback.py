@@ -19,21 +19,24 @@ def choose_readable_snapshot(directory: DataDirectory, create_applier: Callable[
     snapshots = directory.snapshots
     if snapshots.newest is None:
         return
-    saved, codes = directory.checkpoints.newest, directory.program.codes
-    first = saved.earlier_since if saved is not None else 0
-    own = [each for each in snapshots.earlier if each.index >= first or each.code in codes]
-    for manifest in (snapshots.newest, *reversed(own)):
+    # Two programs count: the later one, which has served last, and this one, which served before it. Still earlier code
+    # has applied the entries up to `own_since`, and this program could give their commands other effects.
+    checkpoint = directory.checkpoints.newest
+    own_since = checkpoint.earlier_since if checkpoint is not None else 0
+    allowed = [each for each in snapshots.earlier if each.index >= own_since or each.code in directory.program.codes]
+    for manifest in (snapshots.newest, *reversed(allowed)):
         if _can_restore(directory, create_applier(), manifest):
             directory.start_from(manifest)
             return
-    if snapshots.oldest is None and not first:
+    has_whole_log = snapshots.oldest is None
+    if has_whole_log and not own_since:
         directory.start_from(None)
 
 
 def _can_restore(directory: DataDirectory, applier: Applier, manifest: SnapshotManifest) -> bool:
     try:
         directory.snapshots.verify(manifest)
-    except CorruptLogError:
+    except CorruptLogError:  # the open has verified only the newest snapshot
         return False
     with closing(directory.snapshots.open(manifest)) as payload:
         return applier.snapshots.restore(manifest, payload.view()).failure is None
