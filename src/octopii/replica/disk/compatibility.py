@@ -41,6 +41,7 @@ def check_compatible(
     require_same_class(program, identity, directory)
     missing = [] if program.commands is None else program.commands.missing(identity.commands)
     if missing and not _is_older(program, identity.programs, len(identity.programs) - 1):
+        # A later program that lacks a command has probably renamed or removed it without saying so.
         raise _missing_command(program, missing[0], directory)
     if missing:  # going back is safe as long as the later commands have not been used
         log = _in_own_version(program, log, active_version, directory)
@@ -101,43 +102,69 @@ def check_takeover(
 
     `is_named` says that the log names the active program, so that the members of a cluster switch together.
     """
+    if reason := _find_takeover_obstacle(program, identity, snapshot, log, is_alone=is_alone, is_named=is_named):
+        text = f"{directory} belongs to state machine {identity.state_machine}, not {program.name}, and {reason}"
+        raise ConfigError(text, field="state_machine")
+
+
+def _find_takeover_obstacle(
+    program: Program,
+    identity: Identity,
+    snapshot: SnapshotManifest | None,
+    log: Iterable[Entry],
+    *,
+    is_alone: bool,
+    is_named: bool,
+) -> str:
+    """Return why a program must not take over, and what to do; empty if it may."""
     before = identity.state_machine
-    is_part, is_renamed = before in program.parts, program.renamed_from == before
+    is_part = before in program.parts
+    is_renamed = program.renamed_from == before
     has_keys = (
         snapshot is not None and snapshot.state_machine in ("", before) and snapshot.state_size != EMPTY_DEFAULT_BYTES
     )
-    was_checked = identity.renamed_to == program.name  # later commands may be its own
     if has_keys and not (is_part or is_renamed):
-        reason = (
+        # A class that follows the default begins with its own initial state, so these values would disappear.
+        return (
             f"it has values that were stored with SET; to keep them, start a CompositeStateMachine in which one part "
             f"is {before}; to drop them, start {before}, DELETE them, and stop it cleanly"
         )
-    elif is_named and not is_alone:
-        return
-    elif snapshot is not None and not snapshot.state_machine and (is_part or not has_keys):
-        reason = f"its snapshot does not name its class; start {before}, {_TAKE_SNAPSHOT}"
-    elif not was_checked and any(True for entry in log for _ in _commands_of(entry)):
-        reason = f"its log has commands that no snapshot includes; start {before}, {_TAKE_SNAPSHOT}"
-    elif not (is_alone or is_renamed or was_checked):
-        reason = (
+    if is_named and not is_alone:
+        # The node stands by, runs no command of its predecessor, and gets the state in a deploy.
+        return ""
+
+    # From here on, the node restores its own snapshot and replays its own log.
+    must_convert_snapshot = is_part or not has_keys  # only a renamed class reads it as it is
+    if snapshot is not None and not snapshot.state_machine and must_convert_snapshot:
+        # Without the name of the class that wrote the snapshot, the new class would take the snapshot for its own.
+        return f"its snapshot does not name its class; start {before}, {_TAKE_SNAPSHOT}"
+    if identity.renamed_to == program.name:
+        # An earlier start of this class has passed these checks, and the commands in the log may be its own by now.
+        return ""
+    if any(True for entry in log for _ in _commands_of(entry)):
+        return f"its log has commands that no snapshot includes; start {before}, {_TAKE_SNAPSHOT}"
+    if not (is_alone or is_renamed):
+        # No deploy makes the members change together, so two classes could apply the same commands. With
+        # `renamed_from`, the user says that all members were stopped for the change.
+        return (
             f"the other members may still run it; first run {before} on all members, with this release of Octopii and "
             f"without rolling_deploys=False, or stop all and start each with "
             f'--renamed-from {before} (renamed_from="{before}")'
         )
-    else:
-        return
-    raise ConfigError(
-        f"{directory} belongs to state machine {before}, not {program.name}, and {reason}", field="state_machine"
-    )
+    return ""
 
 
 def _is_older(program: Program, programs: Sequence[ProgramRecord], position: int) -> bool:
     """Whether this program is known to be older than the one at a position."""
     if program.shapes is None or not programs:
         return False
-    own, other = program.shapes.record, programs[position]
+    own = program.shapes.record
+    other = programs[position]
+    if own.command_version < other.command_version:
+        return True
+    # Most edits leave the version as it is. Then the order in which the programs first ran here is all that tells.
     before = takewhile(lambda each: not each.has_same_commands(other), programs)
-    return own.command_version < other.command_version or any(map(own.has_same_commands, before))
+    return any(map(own.has_same_commands, before))
 
 
 def _missing_command(program: Program, command: str, directory: str) -> ConfigError:
@@ -167,27 +194,38 @@ def _in_own_version(program: Program, log: Iterable[Entry], version: int, direct
 
 
 def _require_shapes(program: Program, programs: Sequence[ProgramRecord], directory: str, log: Iterable[Entry]) -> None:
+    """Raise `ConfigError` if the program would read a logged call differently from the program that has logged it."""
     own = program.shapes
     assert own is not None
     changes = [own.changes_since(each) for each in programs]
     if not any(changes):
-        return
+        return  # the usual start does not read the log
     for entry in log:
         writer = find_writer(programs, entry)
-        for command in _commands_of(entry) if changes[writer] else ():
-            if found := own.incompatibility(command, changes[writer]):
-                if _is_older(program, programs, writer):
-                    if found.may_be_older and own.reads_whole(command, programs[writer]):
-                        continue  # an older caller has sent it
-                    remedy = f"this program is older than the data: start the later one; to go back, {_TAKE_SNAPSHOT}"
-                elif found.may_be_older:
-                    remedy = (
-                        "if this program is older than the data, start the later one; if you meant the change, start "
-                        f"the earlier program, {_TAKE_SNAPSHOT}"
-                    )
-                else:
-                    remedy = f"start the earlier program, {_TAKE_SNAPSHOT}"
-                raise _cannot_apply(program, entry, directory, f"{found.text}; {remedy}")
+        if not changes[writer]:
+            continue
+        for command in _commands_of(entry):
+            found = own.incompatibility(command, changes[writer])
+            if not found:
+                continue
+            is_older = _is_older(program, programs, writer)
+            if is_older and found.may_be_older and own.reads_whole(command, programs[writer]):
+                # The later program has logged this call, but an older caller has sent it. It has nothing that this
+                # program would drop, so it does not prevent going back.
+                continue
+            remedy = _remedy_for_shapes(is_older=is_older, may_be_older=found.may_be_older)
+            raise _cannot_apply(program, entry, directory, f"{found.text}; {remedy}")
+
+
+def _remedy_for_shapes(*, is_older: bool, may_be_older: bool) -> str:
+    if is_older:
+        return f"this program is older than the data: start the later one; to go back, {_TAKE_SNAPSHOT}"
+    if may_be_older:  # for example, a removed command looks the same as one that was not added yet
+        return (
+            "if this program is older than the data, start the later one; if you meant the change, start "
+            f"the earlier program, {_TAKE_SNAPSHOT}"
+        )
+    return f"start the earlier program, {_TAKE_SNAPSHOT}"
 
 
 def _require_signatures(

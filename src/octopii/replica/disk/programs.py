@@ -30,6 +30,7 @@ def add_program(
     kept = [*programs, new]
     if len(kept) <= MAX_PROGRAMS:
         return tuple(kept)
+    # A program may be forgotten if no start has to judge its calls: it has logged none, or a snapshot includes them.
     for at, (program, following) in enumerate(zip(programs, kept[1:], strict=True)):
         has_logged = (following.log_index, following.log_term) != (program.log_index, program.log_term)
         if not has_logged or following.log_index <= snapshot_index:

@@ -16,8 +16,10 @@ def admit_skipped_entries(directory: DataDirectory, skip_entries: frozenset[int]
         return
     snapshot = directory.snapshots.newest
     start = 0 if snapshot is None else snapshot.index
-    earlier = {each for each in saved.skipped if each <= saved.halted_at}  # a later one may have been a mistake
-    skipped = {each for each in skip_entries | earlier if each > start}
+    # The node has applied the entries before its halt, except those that it has skipped on the way. A skip after the
+    # halt has had no effect yet and may have been a mistake, so it is forgotten.
+    earlier = {each for each in saved.skipped if each <= saved.halted_at}
+    skipped = {each for each in skip_entries | earlier if each > start}  # no start applies the others again
     applied = frozenset(each for each in skipped - earlier if each < saved.halted_at)
     if applied and not directory.config.accept_replay:
         directory.log.close()

@@ -395,9 +395,14 @@ class SnapshotStore:
 
         Only with `needs_space` is their disk space free when this returns.
         """
-        spared, offset = {each.file_name for each in (*kept, manifest)}, self._recorded[manifest.file_name].offset
+        spared = {each.file_name for each in (*kept, manifest)}
+        # A later snapshot may have been recorded while this one was being synced. It stays too.
+        offset = self._recorded[manifest.file_name].offset
         self._recorded = {name: each for name, each in self._recorded.items() if name in spared or each.offset > offset}
         self._log.trim(self._topic, min(each.offset for each in self._recorded.values()))
+
+        # The directory is listed, because it also has files without a record, such as one that was still being sent at
+        # the last pruning. A file of a later entry may be about to get its record. Names sort by index and term.
         found = map(_PAYLOAD_NAME.fullmatch, self._vfs.list_directory(self._directory))
         names = [match[0] for match in found if match is not None and match[1] <= manifest.file_name_prefix]
         self._remove([name for name in names if name not in spared and name not in in_use], needs_space=needs_space)
@@ -405,7 +410,9 @@ class SnapshotStore:
     def discard(self, manifest: SnapshotManifest) -> None:
         """Delete a payload whose manifest will not be recorded. A newer snapshot may already have deleted it."""
         name = manifest.file_name
-        if (self.newest is None or self.newest.file_name != name) and self.has_payload(manifest):
+        # The leader may have sent the same snapshot meanwhile. That has the same name, and the node depends on it.
+        is_newest = self.newest is not None and self.newest.file_name == name
+        if not is_newest and self.has_payload(manifest):
             self._remove([name])
 
     def forget(self) -> None:
