@@ -87,15 +87,22 @@ class Archiver:
         return any(in_log) and in_log.isdisjoint(in_settings)
 
     def _needed_index(self, has_space: bool) -> int | None:
+        """Return the entry from which a new snapshot has to leave the log for the archive; None if it may trim all."""
         if self._uploader is None:
             return None
-        index, newest, now = self._uploader.needed_index, self._node.directory.snapshots.newest, self._node.clock.now
+        index = self._uploader.needed_index
+        newest = self._node.directory.snapshots.newest
         if has_space or newest is None:
             return index
         if index >= newest.index:
-            return None
-        self._awaited = self._awaited or (newest.index, now + LATE_SECONDS)
-        return index if now < self._awaited[1] else None
+            return None  # the snapshot covers no entry that the archive lacks
+        # The disk is short of space. An archive that works has these entries in a moment, and so avoids a gap. But one
+        # that is out of reach must not fill the disk, so the wait has an end, which further snapshots do not put off.
+        now = self._node.clock.now
+        if self._awaited is None:
+            self._awaited = (newest.index, now + LATE_SECONDS)
+        _, deadline = self._awaited
+        return index if now < deadline else None
 
     def tick(self) -> None:
         """Advance the time."""
@@ -186,6 +193,7 @@ class Archiver:
         if current and to.pruning.is_free and (is_due or not self._has_pruned) and self._earliest_date < math.inf:
             retention_ms = self._node.config.archive_retention * 1000
             cutoff = int(self._earliest_date - retention_ms)
+            # Before the first interval has passed, the date may be that of a clock that is wrong since the boot.
             min_age = 0 if is_due else retention_ms + tasks.MAX_STEP_MS
             to.pruning.start(partial(tasks.prune, to.store, current, cutoff, min_age), self._on_pruned)
 

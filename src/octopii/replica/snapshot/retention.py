@@ -52,13 +52,21 @@ class Retention:
 
     def on_durable(self, manifest: SnapshotManifest, *, is_own: bool, is_routine: bool) -> None:
         """Delete what a new snapshot replaces. One from the leader replaces all: the old state may have diverged."""
-        is_wanted = is_own and (not is_routine or self._node.config.log_keep_entries >= MIN_KEEP_ENTRIES)
+        allows_history = not is_routine or self._node.config.log_keep_entries >= MIN_KEEP_ENTRIES
         has_space = self._has_space(manifest)
-        starts = self._choose(manifest) if is_wanted and has_space else []
-        keep = 0 if self._node.directory.disk_space.is_low else self._node.config.log_keep_entries
-        if has_space and keep and keep >= MIN_KEEP_ENTRIES:
-            keep = max(keep, self._count_tail(manifest))
+        starts = self._choose(manifest) if is_own and allows_history and has_space else []
+        keep = self._count_kept_entries(manifest, has_space=has_space)
         self._trim(manifest, starts, self._backlog(has_space), keep, needs_space=not has_space)
+
+    def _count_kept_entries(self, manifest: SnapshotManifest, *, has_space: bool) -> int:
+        """Return how many entries before a snapshot stay, so that a member that lags needs no snapshot."""
+        if self._node.directory.disk_space.is_low:
+            return 0
+        configured = self._node.config.log_keep_entries
+        wants_short_log = not configured or configured < MIN_KEEP_ENTRIES
+        if wants_short_log or not has_space:
+            return configured
+        return max(configured, self._count_tail(manifest))
 
     def _count_tail(self, manifest: SnapshotManifest) -> int:
         """Return how many entries of the average size fit into `TAIL_PART` of a snapshot."""
@@ -71,8 +79,10 @@ class Retention:
         The entries for a late archive stay only if the caller `keeps_backlog`.
         """
         manifest = self._untrimmed
-        if manifest is None or manifest is not self._node.directory.snapshots.newest:
+        if manifest is None:
             return False
+        if manifest is not self._node.directory.snapshots.newest:
+            return False  # another snapshot has been recorded since, and `on_durable` will trim for that one
         if keeps_backlog and self._has_only_backlog:
             return False
         self._trim(manifest, [], self._backlog(keeps_backlog), 0, needs_space=True)
@@ -103,11 +113,13 @@ class Retention:
             spanned = snapshots.count_after(index)
             return max((manifest.index - index) / max_entries, size / max_bytes, spanned / MAX_HISTORY_SNAPSHOTS)
 
-        starts = [0] * (store.first_index() == 1) + [each.index for each in snapshots.earlier]
-        starts = [index for index in starts if index < manifest.index and age(index) < 1]
+        empty_state = [0] if store.first_index() == 1 else []
+        candidates = empty_state + [each.index for each in snapshots.earlier]
+        starts = [index for index in candidates if index < manifest.index and age(index) < 1]
         if len(starts) <= 2:
             return starts
         oldest, *between, previous = starts
+        # When the oldest start reaches a limit, this one takes over, and should then leave half of a full history.
         middle = min(between, key=lambda index: abs(age(oldest) - age(index) - 0.5))
         of_other_code = [
             each.index for each in snapshots.earlier if each.code != manifest.code and each.index in starts
@@ -117,14 +129,17 @@ class Retention:
     def _trim(
         self, manifest: SnapshotManifest, starts: list[int], backlog: list[int], keep: int, *, needs_space: bool
     ) -> None:
-        directory, sending = self._node.directory, self._sender.lowest_index
+        """Delete what is before a snapshot, except the history from `starts`, the `backlog`, and `keep` entries."""
+        directory = self._node.directory
+        # A received snapshot is durable before it is restored, so the state machine may still be behind it.
         first = min(manifest.index, self._pipeline.applied_index) - keep + 1
-        if sending is not None:
-            first = min(first, sending + 1)
+        if (sending := self._sender.lowest_index) is not None:
+            first = min(first, sending + 1)  # the member that receives that snapshot needs the entries after it
+        # The entry at a start stays too, because it has the term that a member needs.
+        first = min([first, *starts, *backlog])
+
         kept = [each for each in directory.snapshots.earlier if each.index in starts]
-        directory.store.compact(
-            min([first, *starts, *backlog])
-        )  # the entry at a start has the term that a member needs
+        directory.store.compact(first)
         directory.snapshots.prune(manifest, kept, self._sender.files_in_use, needs_space=needs_space)
         self._untrimmed = manifest if starts or backlog or keep else None
         self._has_only_backlog = not (starts or keep)
