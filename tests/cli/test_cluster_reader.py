@@ -130,3 +130,20 @@ def test_nodes_of_two_clusters_are_an_error_even_with_the_same_id():
     cluster.start(D, 1, cluster_id="c2")
     with pytest.raises(WrongCluster, match=f"{D} belongs to cluster c2"):
         cluster.read()
+
+
+@pytest.mark.parametrize("given", [(C, B), (C, A), (A,)])
+def test_an_empty_node_does_not_hide_the_member_whose_id_it_shows(given):
+    """The first member of the list was removed earlier, so the position of the wiped node 3 is 2."""
+    cluster, members = FakeCluster(*given), {2: B, 3: C, 4: A}
+    cluster.start(A, 4, members)
+    cluster.start(B, 2, members)
+    cluster.start(C, 2, {}, cluster_id="")
+    assert cluster.read() == [(2, B, None), (3, C, "node 2 runs at this address"), (4, A, None)]
+
+
+def test_an_empty_node_is_shown_in_the_place_of_the_member_that_it_replaces():
+    cluster = FakeCluster(A, C)
+    cluster.start_members()
+    cluster.start(C, 3, {}, cluster_id="")
+    assert cluster.read() == ALL_REPLY

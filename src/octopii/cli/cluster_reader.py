@@ -6,6 +6,7 @@ record. The nodes may contradict each other: `_Findings.add` decides which recor
 `ClusterReader._learn_members` decides who is a member.
 """
 
+from collections.abc import Set
 from concurrent.futures import Executor, ThreadPoolExecutor
 from functools import partial
 from types import TracebackType
@@ -32,14 +33,29 @@ class _Findings:
         """The outcome at each address that was dialled, in that order. No address is dialled twice."""
         self.by_id: dict[int, Node] = {}
         """The record that counts for each id."""
+        self.asked: set[int] = set()
+        """The members that were asked by their id. None is asked twice."""
 
     def add(self, node: Node) -> None:
-        """Keep a record, unless its id has one.
+        """Keep a record, unless its id has one that is as good.
 
-        A node may be reached twice, for example through a tunnel and at its own address. The given addresses come
-        first, so it is shown at the address that the user knows.
+        A node may be reached twice, for example through a tunnel and at its own address. The first record wins, and
+        the given addresses come first, so the node is shown at the address that the user knows.
+
+        The exception is that the reply of a node with data wins against any other record. An empty node shows its
+        position in the member list as its id, which may be the id of a member that is running elsewhere.
         """
-        self.by_id.setdefault(node["id"], node)
+        node_id = node["id"]
+        if node_id not in self.by_id or (node.get("cluster_id") and not self.has_replied(node_id)):
+            self.by_id[node_id] = node
+
+    def has_replied(self, member: int) -> bool:
+        """Whether a node with data has replied under this id."""
+        return bool(self.by_id.get(member, {}).get("cluster_id"))
+
+    def yet_to_ask(self, members: Set[int]) -> list[int]:
+        """Return those of these members that have neither replied nor been asked."""
+        return sorted(member for member in members - self.asked if not self.has_replied(member))
 
     @property
     def replies(self) -> list[Node]:
@@ -77,7 +93,7 @@ class ClusterReader:
             for node in self._dial(pool, found, self._cluster.addresses):
                 found.add(node)
             self._learn_members(found.replies)
-            while missing := sorted(self._members.keys() - found.by_id.keys()):
+            while missing := found.yet_to_ask(self._members.keys()):
                 self._ask_members(pool, found, missing)
                 self._learn_members(found.replies)
 
@@ -100,14 +116,15 @@ class ClusterReader:
 
     def _ask_members(self, pool: Executor, found: _Findings, missing: list[int]) -> None:
         """Give each of these members a record: a relayed status, or else a status that was dialled, or an error."""
+        found.asked.update(missing)
         relays = list(found.dialled.values())
         for node in pool.map(partial(self._fetch_through, relays), missing):
             if node is not None:
                 found.add(node)
 
-        unreached = {node_id: self._members[node_id] for node_id in missing if node_id not in found.by_id}
+        unreached = {node_id: self._members[node_id] for node_id in missing if not found.has_replied(node_id)}
         addresses = sorted(address for address in unreached.values() if address)
-        for node in reversed(self._dial(pool, found, addresses)):
+        for node in self._dial(pool, found, addresses):
             found.add(node)
 
         for node_id, address in unreached.items():
