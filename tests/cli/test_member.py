@@ -1,6 +1,7 @@
-"""`octopii member list` through a node that has not applied everything yet."""
+"""`octopii member`, against a cluster that consists of its status."""
 
 import json
+from typing import Any
 
 import pytest
 
@@ -52,3 +53,33 @@ def test_unclear_names_remove_nobody(removed: list[int], arguments: tuple[str, s
     """A list in another spelling would otherwise remove every member."""
     assert words in one_line(invoke("member", *arguments))
     assert removed == []
+
+
+@pytest.fixture
+def status(monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
+    """The status of a cluster that has removed node 1, and whose node 3 is down. A removal takes effect at once."""
+    members = {str(each): {"address": f"db-{each}:1", "role": "voter", "connected": each != 3} for each in range(2, 6)}
+    conf = {"voters": [2, 3, 4, 5], "learners": [], "voters_outgoing": []}
+    status: dict[str, Any] = {"applied_index": 1, "members": members, "removed": [1], "conf_state": conf}
+
+    def remove_node(_self: BlockingClient, node_id: int) -> None:
+        del members[str(node_id)]
+        status["removed"].append(node_id)
+
+    monkeypatch.setattr(BlockingClient, "read_index", lambda _self: 1)
+    monkeypatch.setattr(BlockingClient, "node_status", lambda _self: status)
+    monkeypatch.setattr(BlockingClient, "remove_node", remove_node)
+    return status
+
+
+def test_a_shorter_list_removes_the_members_that_are_down_first(status: dict[str, Any]) -> None:
+    assert invoke("member", "set", "db-2:1").returncode == 0
+    assert status["removed"] == [1, 3, 5, 4]
+
+
+@pytest.mark.parametrize("arguments", [("replace", "{}", "--with", "5", "db-5:1"), ("leave", "{}")])
+@pytest.mark.parametrize(("node_id", "exit_code"), [(1, 0), (9, 2)], ids=["removed", "unknown"])
+def test_a_repeated_command_succeeds_only_for_an_id_that_was_removed(
+    status: dict[str, Any], arguments: tuple[str, ...], node_id: int, exit_code: int
+) -> None:
+    assert invoke("member", *(each.format(node_id) for each in arguments)).returncode == exit_code
