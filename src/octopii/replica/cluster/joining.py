@@ -13,8 +13,17 @@ handshake of the kind `JOIN`, several times per election timeout. One of two thi
 Members ask too, but only the listed nodes that they are not connected to. So a member that was away learns of its
 removal and of new addresses, and empty nodes with a shorter list learn that there is a cluster already.
 
-A removed node may come back with its data if the cluster has a place for its name. It takes a new id and a new storage
-id, and keeps its log: it is a log of this cluster, and the new member has promised nothing.
+A removed node may come back with its data if the cluster has a place for its name. It takes a new id, and keeps its
+log: it is a log of this cluster, and the new member has promised nothing.
+
+What an answer can do depends on the disk of the node that has asked:
+
+    disk of this node   answer from           effect
+    empty               any node              It takes the id that a leader names, and remembers a node with data.
+    has data            its own cluster       It learns the member's address. If it was removed, it stops serving,
+                                              and takes the new id that the leader names.
+    has data            another cluster,      None: only its own cluster can remove or renumber a node with data.
+                        or an empty node
 """
 
 import math
@@ -77,16 +86,20 @@ class Joining:
         self._others = [name for name in node.config.members if name != self._name]
         program = node.directory.program
         self._class_names = [name for name in (program.name, program.renamed_from) if name]
-        self._storage_id = self._identity.identity.storage_id  # for the id that this node asks for
+        # The storage id under which this node asks for an id. A node that starts with data draws a new one, because
+        # copies of its disk have the old one, and each of them would otherwise get the same id.
+        self._storage_id = self._identity.identity.storage_id
         if node.config.members and not self._identity.is_empty:
-            self._storage_id = rng.randbytes(ID_BYTES)  # so that no copy of this disk can claim that id, too
-        self._started = self._next_questions = node.clock.now
+            self._storage_id = rng.randbytes(ID_BYTES)
+        self._started = node.clock.now
+        self._next_questions = node.clock.now
         self._asked: dict[str, float] = {}  # when the questions in flight were sent
         self._reports: dict[str, _Report] = {}
-        self._failures: dict[str, str] = {}
-        self._leader = ""  # it may be missing from this node's list
-        self._id_confirmed = self._cluster_seen = -math.inf
-        self._cluster_witness = ""
+        self._failures: dict[str, str] = {}  # why the last question to a listed node has failed
+        self._leader = ""  # the address of the leader that was named last; it may be missing from this node's list
+        self._id_confirmed = -math.inf  # when a leader last named the id on this node's empty disk
+        self._cluster_seen = -math.inf  # when this node last heard from a node with data
+        self._cluster_witness = ""  # the name of that node
         self.restores: bool = False
         """Whether the driver creates the cluster, from a backup. It does when there are `restored_members`."""
         self.ask_for_backup: Callable[[], bool] = lambda: True
@@ -112,19 +125,27 @@ class Joining:
 
     def take_due(self) -> list[str]:
         """Return the addresses to ask now. For each, call `on_answer` or `on_no_answer` later."""
-        node, now = self._node, self._node.clock.now
+        now = self._node.clock.now
         if now < self._next_questions or self.needs_restart:
             return []
-        is_empty = self._identity.is_empty
-        self._next_questions = now + node.config.election_timeout / (QUESTIONS_PER_ELECTION if is_empty else 1)
-        if is_empty or node.availability.was_removed:
-            names = [*node.config.members, self._leader]
-        else:
-            connected = {self._peers.hellos[peer].address for peer in node.connected & self._peers.hellos.keys()}
-            names = [name for name in self._others if name not in connected]
-        due = [name for name in dict.fromkeys(names) if name and name not in self._asked]
+        questions = QUESTIONS_PER_ELECTION if self._identity.is_empty else 1
+        self._next_questions = now + self._node.config.election_timeout / questions
+        due = [name for name in self._names_to_ask() if name not in self._asked]
         self._asked |= dict.fromkeys(due, now)
         return due
+
+    def _names_to_ask(self) -> list[str]:
+        node = self._node
+        if not self._identity.is_empty and not node.availability.was_removed:
+            # A member learns all that it needs from the nodes that it is connected to.
+            connected = {self._peers.hellos[peer].address for peer in node.connected & self._peers.hellos.keys()}
+            return [name for name in self._others if name not in connected]
+
+        # The list includes this node, which thus finds out whether its name leads to another process.
+        names = list(node.config.members)
+        if self._leader and self._leader not in names:
+            names.append(self._leader)  # only the leader gives out ids, and it may have joined after the list was made
+        return names
 
     def question(self) -> Hello:
         """The hello with which this node asks."""
@@ -140,49 +161,89 @@ class Joining:
         return bool(self._class_names and hello.class_names) and not is_shared
 
     def on_no_answer(self, address: str, reason: str) -> None:
-        """A node could not be asked."""
+        """A node could not be asked. Its last answer no longer counts, because it may have got data since."""
         del self._asked[address]
         self._reports.pop(address, None)
         if address in self._node.config.members:
             self._failures[address] = reason
 
     def on_answer(self, address: str, hello: Hello) -> None:
-        """The node at `address` has answered."""
-        clock, admission = self._node.clock, hello.admission or Admission()
-        asked_at, known = self._asked.pop(address), self._reports.get(address)
-        since = known.since if known is not None and known.hello.storage_id == hello.storage_id else clock.now
-        self._reports[address] = _Report(hello, admission, since, asked_at, admission.wall - clock.utc)
-        self._failures.pop(address, None)
-        if known is None or known.hello.cluster_id != hello.cluster_id or known.admission.node_id != admission.node_id:
-            self._bootstrap.on_progress()
+        """The node at `address` has answered. The module's docstring has a table of the cases."""
+        admission = hello.admission or Admission()
+        self._record_answer(address, hello, admission)
         if self._identity.is_empty:
-            self._note_cluster(hello)
+            self._handle_answer_while_empty(hello, admission)
         elif hello.cluster_id == self._identity.identity.cluster_id:
-            self._peers.on_moved({hello.node_id: address})
-            if admission.is_removed:
-                text = f"node {self._node.config.node_id} was removed from cluster {hello.cluster_id.hex()}"
-                self._node.availability.exclude(RemovedNode(text))
-        else:
+            self._handle_answer_of_own_cluster(address, hello, admission)
+
+    def _record_answer(self, address: str, hello: Hello, admission: Admission) -> None:
+        """Keep the answer for `tick`, which decides whether to create a cluster, and says what this node waits for."""
+        clock = self._node.clock
+        previous = self._reports.get(address)
+        # Another storage id is another disk. The earlier answers from this address do not show that it was empty.
+        since = previous.since if previous is not None and previous.hello.storage_id == hello.storage_id else clock.now
+        asked_at = self._asked.pop(address)
+        self._reports[address] = _Report(hello, admission, since, asked_at, ahead=admission.wall - clock.utc)
+        self._failures.pop(address, None)
+
+        # The warning that this node is still waiting is put off while things move: a node has started, has joined a
+        # cluster, or names another id. An answer that is merely repeated must not put it off for ever.
+        is_news = (
+            previous is None
+            or previous.hello.cluster_id != hello.cluster_id
+            or previous.admission.node_id != admission.node_id
+        )
+        if is_news:
+            self._bootstrap.on_progress()
+
+    def _handle_answer_while_empty(self, hello: Hello, admission: Admission) -> None:
+        """An empty node has no cluster to compare the answer with, and no data to lose, so it believes any node."""
+        self._note_cluster(hello)
+        self._note_leader(admission.leader_address)
+        if admission.node_id:
+            self._take_id(admission.node_id)
+
+    def _handle_answer_of_own_cluster(self, address: str, hello: Hello, admission: Admission) -> None:
+        # If all members have moved at once, the log has none of their addresses, and only the list leads to them.
+        self._peers.on_moved({hello.node_id: address})
+        self._note_leader(admission.leader_address)
+        if not admission.is_removed:
+            # A member keeps its id, under which it has voted and acknowledged entries. If the answer names an id, it
+            # is a late answer to a question that this node asked while it was empty.
             return
-        if admission.leader_address and admission.leader_address != self._leader:
-            if self._leader not in self._node.config.members:
-                self._reports.pop(self._leader, None)
-            self._leader = admission.leader_address
-        if admission.node_id and (self._identity.is_empty or admission.is_removed):
+
+        # A removal is committed and final, so one member that knows of it wins against all that do not know yet.
+        text = f"node {self._node.config.node_id} was removed from cluster {hello.cluster_id.hex()}"
+        self._node.availability.exclude(RemovedNode(text))
+        if admission.node_id:  # an operator has made a place for its name, with `octopii member set`
             self._take_id(admission.node_id)
 
     def _note_cluster(self, hello: Hello) -> None:
+        """Remember a node with data, so that this node creates no second cluster beside it."""
         if hello.cluster_id:
-            self._cluster_seen, self._cluster_witness = self._node.clock.now, hello.address
+            self._cluster_seen = self._node.clock.now
+            self._cluster_witness = hello.address
             self._bootstrap.note_cluster(hello.address)
 
-    def _take_id(self, node_id: int) -> None:
-        if self.needs_restart:
+    def _note_leader(self, address: str) -> None:
+        """Ask this leader from now on. The latest answer wins; if it is stale, a later one corrects it."""
+        if not address or address == self._leader:
             return
+        if self._leader not in self._node.config.members:
+            # The former leader is not asked again, so nothing would ever replace its last answer.
+            self._reports.pop(self._leader, None)
+        self._leader = address
+
+    def _take_id(self, node_id: int) -> None:
+        """Begin to use this id, after a restart if the disk has another one."""
+        if self.needs_restart:
+            return  # the disk is ready for the next start, and an answer that was in flight must not change it again
         if node_id == self._node.config.node_id:
             self._id_confirmed = self._node.clock.now
             self._peers.set_has_id(True)
             return
+
+        # Raft and all other parts of this replica were created with the old id, so only a new replica can use this one.
         try:
             self._identity.renumber(node_id, self._storage_id)
         except LogFull:
@@ -200,21 +261,25 @@ class Joining:
     def on_question(self, hello: Hello) -> None:
         """A node has asked. The handshake has checked that it may use its name."""
         self._note_cluster(hello)
+        # As a member, a node with another state machine would refuse valid calls and halt. Its data directory would
+        # then belong to the wrong class, so that the right one could not start in it.
         if not self._runs_other_class(hello):
             self._admission.on_question(hello)
 
     def answer(self, hello: Hello) -> Hello:
         """The hello with which this node answers. Changes nothing."""
-        is_alone = self._identity.is_empty and not self.needs_restart and not self._is_recent(self._cluster_seen)
-        is_prohibited = bool(self._bootstrap.prohibition)
+        # A node that is about to restart has just got an id, or is going to restore a cluster.
+        has_other_cluster = not self._identity.is_empty or self.needs_restart or self._is_recent(self._cluster_seen)
+        refuses_empty_cluster = bool(self._bootstrap.prohibition)
         admission = msgspec.structs.replace(
             self._admission.answer(hello),
-            is_free=is_alone and not is_prohibited,
+            is_free=not has_other_cluster and not refuses_empty_cluster,
             wall=self._node.clock.utc,
             restores=self.restores,
-            awaits_backup=is_alone and is_prohibited,
+            awaits_backup=not has_other_cluster and refuses_empty_cluster,
         )
         if self._runs_other_class(hello):
+            # Its disk may have been given an id during an earlier start with the right state machine.
             text = f"the cluster runs the state machine {self._class_names[0]:.100}; start this node with it"
             admission = msgspec.structs.replace(admission, node_id=0, text=text)
         return msgspec.structs.replace(self._hello(), admission=admission)
@@ -232,82 +297,126 @@ class Joining:
         if not self._identity.is_empty:
             node.leadership.waits_for = self._leader_answer() if node.availability.was_removed else ""
             return
+
+        # A leader repeats the id in each answer. If it has stopped, it may have removed the learner with that id.
         self._peers.set_has_id(self._is_recent(self._id_confirmed))
         obstacle = self._obstacle()
         node.leadership.waits_for = obstacle or f"{node.config.members[0]} is about to create it"
         waited = (node.clock.now - self._started) / node.config.election_timeout
         is_first = self._name == node.config.members[0]
         if is_first and not obstacle and waited >= FOUND_AFTER_ELECTIONS and self._were_empty_together():
-            self._found()
+            self._create_cluster()
 
     def _were_empty_together(self) -> bool:
-        """Whether there was a moment when all were empty. One after the other is not enough: data can move."""
+        """Whether there was a moment when all were empty.
+
+        One after the other is not enough, because data can move: B may answer, and then get the data from C, which
+        loses its disk before it answers. So each node has to be asked again after the last one has first answered.
+        """
         reports = [self._reports[name] for name in self._node.config.members]
         return max(each.since for each in reports) < min(each.asked_at for each in reports)
 
-    def _found(self) -> None:
+    def _create_cluster(self) -> None:
+        """Create a cluster of the listed nodes, with their positions in the list as ids."""
         if self._node.config.node_id != 1:
+            # The empty disk has another id, for example its position in an earlier list. The node restarts as node 1,
+            # and then checks everything again.
             self._take_id(1)
             return
-        members, ahead = [MemberInfo(1, self._name, self._storage_id)], {1: 0}
+        members = [MemberInfo(1, self._name, self._storage_id)]
         for node_id, name in enumerate(self._others, 2):
             members.append(MemberInfo(node_id, name, self._reports[name].hello.storage_id))
-            ahead[node_id] = self._reports[name].ahead
         if self.restores:
-            if self.ask_for_backup():
-                self.restored_members = members
-                self._restart()
-            else:
-                self._node.leadership.waits_for = f"{self._name} is reading the archive; see its log output"
-            return
-        self._peers.set_has_id(True)
-        self._bootstrap.create(members, committed_index(ahead, lambda voter: self._node.clock.utc + ahead[voter]))
+            self._restore_cluster(members)
+        else:
+            self._peers.set_has_id(True)
+            self._bootstrap.create(members, self._majority_date())
+
+    def _restore_cluster(self, members: list[MemberInfo]) -> None:
+        """Have the driver restore the backup. Until that is ready, this node stays open, so that it can answer."""
+        if self.ask_for_backup():
+            self.restored_members = members
+            self._restart()
+        else:
+            self._node.leadership.waits_for = f"{self._name} is reading the archive; see its log output"
+
+    def _majority_date(self) -> int:
+        """The latest date that the wall clocks of a majority have reached, so that no single fast clock sets it."""
+        ahead = [0, *(self._reports[name].ahead for name in self._others)]
+        return committed_index(range(len(ahead)), lambda position: self._node.clock.utc + ahead[position])
 
     def _obstacle(self) -> str:
-        """Why no cluster may be created now, and what to do about it; empty if one may."""
+        """Why no cluster may be created now, and what to do about it; empty if one may.
+
+        Every empty node asks this, so that each can say what it waits for. The first reason wins. Signs of existing
+        data come first, because they rule out a new cluster whatever the other nodes answer.
+        """
+        return self._existing_data() or self._missing_answers() or self._disagreement() or self._overlooked_backup()
+
+    def _existing_data(self) -> str:
+        """Why this node has to assume that its cluster exists already; empty if it need not."""
         if self._is_recent(self._cluster_seen):
             return self._leader_answer()
-        if self.restores and self._cluster_witness:  # the option may be left over from an earlier restore
+        if self.restores and self._cluster_witness:
+            # The option may be left over from an earlier restore. So an operator has to confirm with a restart that
+            # the backup is meant to win.
             return (
                 f"{self._cluster_witness} had data while this node ran, which may be newer than the backup. Start the "
                 "members that have data, or restart this node to restore the backup"
             )
-        will_restore = self._will_restore()
-        if self._bootstrap.prohibition and not will_restore:
-            return self._bootstrap.prohibition
+        # A prohibition rules out only an empty cluster. A restore is its remedy.
+        return "" if self._will_restore() else self._bootstrap.prohibition
+
+    def _missing_answers(self) -> str:
+        """Which listed nodes have not answered; empty if all have, which the later checks rely on."""
         missing = [
             f"{name} ({self._failures.get(name, 'no answer yet')})"
             for name in self._node.config.members
             if name not in self._reports
         ]
-        if missing:
-            return (
-                f"it is waiting for {', '.join(missing)}. A new cluster needs all listed members to start, because one "
-                "of them may have data"
-            )
+        if not missing:
+            return ""
+        return (
+            f"it is waiting for {', '.join(missing)}. A new cluster needs all listed members to start, because one "
+            "of them may have data"
+        )
+
+    def _disagreement(self) -> str:
+        """How an answer shows that the listed nodes do not mean the same new cluster; empty if none does."""
         if self._reports[self._name].hello.storage_id != self._storage_id:
+            # Two processes with the first name would each create a cluster. The one that the name leads to wins.
             return f"another process answers at {self._name}, the name of this node; stop one of the two"
-        own_list = hash_names(self._node.config.members)
         for name in self._others:
-            report = self._reports[name]
-            if report.hello.address != name:
-                return f"the node at {name} calls itself {report.hello.address}; correct its address or the list"
-            if not (report.admission.is_free or (report.admission.awaits_backup and will_restore)):
-                return f"{name} has heard of an existing cluster, or may create no empty one; see its log output"
-            if report.hello.members != own_list:
-                return f"{name} has another member list; a new cluster needs the same list, in the same order, on all"
-            if self._runs_other_class(report.hello):
-                return (
-                    f"{name} runs another state machine than {self._class_names[0]}; start all nodes with the same one"
-                )
-        first, *_ = names = self._node.config.members
-        with_backup = [name for name in names if self._reports[name].admission.restores]
-        if with_backup and first not in with_backup:
-            return (
-                f"{with_backup[0]} has a backup, but only the first listed node restores one: start {first} with "
-                "octopii serve --restore and a copy of that file"
-            )
+            if reason := self._disagreement_with(name):
+                return reason
         return ""
+
+    def _disagreement_with(self, name: str) -> str:
+        hello = self._reports[name].hello
+        admission = self._reports[name].admission
+        if hello.address != name:
+            # The leader finds a member by the name under which it asks, so this node would not get its id.
+            return f"the node at {name} calls itself {hello.address}; correct its address or the list"
+        agrees = admission.is_free or (admission.awaits_backup and self._will_restore())
+        if not agrees:
+            return f"{name} has heard of an existing cluster, or may create no empty one; see its log output"
+        if hello.members != hash_names(self._node.config.members):
+            # Its list may name a member with data, or have another first node, which would create a second cluster.
+            return f"{name} has another member list; a new cluster needs the same list, in the same order, on all"
+        if self._runs_other_class(hello):
+            return f"{name} runs another state machine than {self._class_names[0]}; start all nodes with the same one"
+        return ""
+
+    def _overlooked_backup(self) -> str:
+        """Which node has a backup that an empty cluster would ignore; empty if none has."""
+        names = self._node.config.members
+        with_backup = [name for name in names if self._reports[name].admission.restores]
+        if not with_backup or names[0] in with_backup:
+            return ""
+        return (
+            f"{with_backup[0]} has a backup, but only the first listed node restores one: start {names[0]} with "
+            "octopii serve --restore and a copy of that file"
+        )
 
     def _will_restore(self) -> bool:
         """Whether this node or the first one has a backup. During a restore, the others must not ask for one."""
@@ -317,11 +426,17 @@ class Joining:
         return first in self._reports and self._reports[first].admission.restores
 
     def _leader_answer(self) -> str:
-        """What the cluster that exists has said to this node."""
+        """What the cluster that exists has said to this empty or removed node, or else why it has said nothing."""
         report = self._reports.get(self._leader)
-        if report is not None and report.admission.text and (self._identity.is_empty or report.admission.is_removed):
-            return report.admission.text
-        if self._leader in self._failures and any(each.admission.leader_address for each in self._reports.values()):
+        if report is not None and report.admission.text:
+            # A member does not ask the nodes that it is connected to. So just after its removal, the leader's last
+            # answer may be the one from before it joined.
+            is_current = self._identity.is_empty or report.admission.is_removed
+            if is_current:
+                return report.admission.text
+        # If no node names a leader any more, the last one has failed, and the connection to it is not the problem.
+        has_leader = any(each.admission.leader_address for each in self._reports.values())
+        if has_leader and self._leader in self._failures:
             return f"it cannot ask the leader at {self._leader}: {self._failures[self._leader]}"
         if not self._identity.is_empty:
             return "to take it back, run octopii member set with a list that has its name; that needs a leader"
