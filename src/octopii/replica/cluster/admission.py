@@ -9,6 +9,9 @@ from the member list alone, so the next leader continues where the last one stop
 3. It dials the name. Whoever only claims the name, and is not reached under it, gets no further, and after a
    while the next node that asks takes its place. An empty node goes before a removed one that is still running.
 4. When the learner has caught up, one change makes it a voter and removes its predecessor.
+
+Several members can thus have one name for a while; they are its *holders*. If nodes compete for a name, a holder that
+is running wins against any node that asks, and an empty node wins against a removed one.
 """
 
 from collections.abc import Callable, Set
@@ -66,7 +69,7 @@ class AdmissionControl:
         self._peers = peers
         self._requests = requests
         self._propose = propose
-        self._seen: dict[int, float] = {}  # when each member was last connected to this leader
+        self._seen: dict[int, float] = {}  # when this leader last had its own connection to each member
         # The storage id of the empty node that last asked under the name of a member, and when; until it is reached.
         self._claims: dict[str, tuple[bytes, float]] = {}
 
@@ -86,7 +89,7 @@ class AdmissionControl:
 
     def on_question(self, hello: Hello) -> None:
         """Take the next step for a node that asks."""
-        if not hello.cluster_id and self._node.leadership.is_leader and self._holders(hello.address):
+        if hello.empty and self._node.leadership.is_leader and self._holders(hello.address):
             self._claims[hello.address] = hello.storage_id, self._node.clock.now
         decision = self._decide(hello)
         if decision.seat:
@@ -98,52 +101,87 @@ class AdmissionControl:
         members = self._node.directory.membership.members
         return hello.cluster_id == members.cluster_id and hello.node_id in members.removed
 
+    def _wants_id(self, hello: Hello) -> bool:
+        """Whether the node asks for an id. Members ask too, and so do nodes of other clusters, but they get none."""
+        lists_itself = _position(hello.address, hello.members) > 0
+        return lists_itself and (hello.empty or self._is_removed(hello))
+
     def _decide(self, hello: Hello) -> _Decision:
-        node, name = self._node, hello.address
-        members, voters = node.directory.membership.members, node.raft.conf_state.voters
-        wants_id = _position(name, hello.members) and (not hello.cluster_id or self._is_removed(hello))
-        if not node.leadership.is_leader or not wants_id:
+        """Decide about a node that asks. This changes nothing, so the answer and the next step agree."""
+        node = self._node
+        if not node.leadership.is_leader or not self._wants_id(hello):
             return _Decision("")
         if not node.config.members:
             return _Decision(f"the leader, node {node.config.node_id}, has no list of members, and admits nobody")
+
+        name = hello.address
+        members = node.directory.membership.members
         holders = self._holders(name)
         for holder in holders:
+            # An id is told only to the disk that the log binds it to. Another disk with the same name would vote
+            # without knowing what that member has promised.
             if members.by_id[holder].storage_id == hello.storage_id:
                 return _Decision(f"it is node {holder}, and waits for the leader to reach it at {name}", holder)
-        if hello.cluster_id and name in self._claims:
+
+        if not hello.empty and name in self._claims:
+            # A removed node may still be running, although its name now leads to its successor. It would take each
+            # seat that is meant for the successor, and the leader would never reach it.
             return _Decision(f"an empty node has taken over the name {name}; stop this one")
-        seats = [each for each in holders if not members.by_id[each].storage_id and not self._has_taken_part(each)]
+
+        seats = [holder for holder in holders if self._is_seat(holder)]
         for holder in holders:
+            # A second process that was started with the name by mistake must not evict the member.
             if holder not in seats and not self._is_absent(holder):
                 return _Decision(f"node {holder} has the name {name}, and is running or was a moment ago")
-        if seats and not members.pending_voters:
+
+        if seats and not members.pending_voters:  # `_refusal` explains the wait for a cluster that is being created
             return _Decision("the leader is admitting it", seat=seats[0])
-        refusal = self._refusal(hello, is_new=not holders)
-        if refusal:
+        if refusal := self._refusal(hello, is_new=not holders):
             return _Decision(refusal)
-        seat = MemberChange(operation=MemberOperation.ADD_LEARNER, node_id=self._new_id(hello), address=name)
-        stale = [_removal(holder) for holder in holders if holder not in voters]
-        return _Decision("the leader adds it when a majority works; see octopii status", changes=[seat, *stale])
+        changes = self._changes_for_seat(hello, holders)
+        return _Decision("the leader adds it when a majority works; see octopii status", changes=changes)
+
+    def _changes_for_seat(self, hello: Hello, absent_holders: list[int]) -> list[MemberChange]:
+        """Add a seat, and remove the learners of earlier attempts, which would pile up otherwise.
+
+        A voter stays until its successor has caught up, because the voter may still come back with its data.
+        """
+        seat = MemberChange(operation=MemberOperation.ADD_LEARNER, node_id=self._new_id(hello), address=hello.address)
+        voters = self._node.raft.conf_state.voters
+        return [seat, *(_removal(holder) for holder in absent_holders if holder not in voters)]
 
     def _refusal(self, hello: Hello, *, is_new: bool) -> str:
-        """Why a node gets no seat; empty if it gets one."""
-        members, config = self._node.directory.membership.members, self._node.config
+        """Why a node gets no seat; empty if it gets one. `is_new` says that no member has its name."""
+        members = self._node.directory.membership.members
         if members.pending_voters:
             return (
                 "the cluster is still being created, and has accepted no calls. If that lasts while all listed nodes "
                 "run, one has lost its disk meanwhile: stop all, empty their data directories, and start them again"
             )
         if not is_new:
-            return ""
-        if hello.cluster_id:
+            return ""  # the name belongs to the cluster already, and the node only replaces its absent holder
+        if not hello.empty:
+            # A removed node goes on asking for as long as it runs, so it would undo its own removal.
             return "to take it back, run octopii member set with a list that has its name"
         if len(members.by_id) > MAX_PEERS:
             return f"the cluster has {len(members.by_id)} members, its maximum"
-        voters = [each.address for at, each in members.by_id.items() if at in self._node.raft.conf_state.voters]
-        unlisted = [name for name in voters if not _position(name, hello.members)]
-        if unlisted and hello.address not in config.members:
+        return self._refusal_of_list(hello)
+
+    def _refusal_of_list(self, hello: Hello) -> str:
+        """Why the list of a node with a new name suggests a mistake; empty if it does not.
+
+        A list that has all voters is meant for this cluster. Learners do not count: a permanent one is in no list.
+        """
+        members = self._node.directory.membership.members
+        voters = self._node.raft.conf_state.voters
+        voter_names = [member.address for node_id, member in members.by_id.items() if node_id in voters]
+        unlisted = [name for name in voter_names if not _position(name, hello.members)]
+        if unlisted and hello.address not in self._node.config.members:
+            # Neither list shows that the two belong together. One wrong address has probably led the node here.
             return f"it has reached a cluster that does not list it, and its own list lacks the member {unlisted[0]}"
         for name in unlisted:
+            # The node may be this voter, wiped and in another spelling, such as localhost for 127.0.0.1. The old name
+            # would stay a voter that never returns, and the next failure could cost the quorum.
             if not any(map(self._is_connected, self._holders(name))):
                 return (
                     f"its list lacks the voter {name}, which is down. If this node replaces it, start it under that "
@@ -155,21 +193,32 @@ class AdmissionControl:
         members = self._node.directory.membership.members.by_id
         return sorted(node_id for node_id, member in members.items() if member.address == name)
 
+    def _is_seat(self, node_id: int) -> bool:
+        """Whether a member belongs to no disk yet, so that any node with its name may become it."""
+        member = self._node.directory.membership.members.by_id[node_id]
+        return not member.storage_id and not self._has_taken_part(node_id)
+
     def _has_taken_part(self, node_id: int) -> bool:
         """Whether a member may have voted or acknowledged entries, although the log has no storage id for it."""
         conf = self._node.raft.conf_state
         return node_id in (*conf.voters, *conf.voters_outgoing) or self._node.raft.match_index(node_id) > 0
 
     def _is_connected(self, node_id: int) -> bool:
+        """Whether a member is this node, or is connected to it in either direction."""
         node = self._node
         return node_id in (node.config.node_id, *node.connected, *self._peers.processes.alive(node.clock.now))
 
     def _is_absent(self, node_id: int) -> bool:
-        now = self._node.clock.now
-        silence, config = now - self._seen.get(node_id, now), self._node.config
+        """Whether a member has lost its right to its name."""
+        node = self._node
+        unreached_for = node.clock.now - self._seen.get(node_id, node.clock.now)
         if not self._is_connected(node_id):
-            return silence >= ABSENT_ELECTIONS * config.election_timeout
-        return silence >= self._patience and node_id not in self._node.connected and not self._has_taken_part(node_id)
+            return unreached_for >= ABSENT_ELECTIONS * node.config.election_timeout
+        if node_id in node.connected or self._has_taken_part(node_id):
+            return False
+        # This learner dials the leader, but has never got an entry: its name probably leads to another process. It
+        # can never catch up then, and must not keep out the node that the name leads to.
+        return unreached_for >= self._patience
 
     @property
     def _patience(self) -> float:
@@ -179,33 +228,49 @@ class AdmissionControl:
 
     def _new_id(self, hello: Hello) -> int:
         members = self._node.directory.membership.members
+        # A node with a fixed id may have connected already, and wait for `octopii member add`. Its id is taken, too.
         used = {*members.by_id, *members.removed, *self._peers.hellos}
         return unused_id(_position(hello.address, hello.members), len(hello.members) // NAME_HASH_BYTES, used)
 
     def tick(self) -> None:
         """As leader, note who is connected, and complete the admission of learners."""
-        node, now = self._node, self._node.clock.now
+        node = self._node
+        now = node.clock.now
         members = node.directory.membership.members
         self._seen = {each: now if each in node.connected else self._seen.get(each, now) for each in members.by_id}
-        for name, (storage_id, at) in list(self._claims.items()):
-            reached = [members.by_id[each].storage_id for each in self._holders(name) if each in node.connected]
-            if storage_id in reached or now - at >= self._patience:
-                del self._claims[name]
+        self._end_claims()
         if members.pending_voters:
-            return
+            return  # the learners are initial members, which `bootstrap.py` makes voters in one step
         for learner in node.raft.conf_state.learners:
             if learner in members.by_id:
                 self._complete(learner, members.by_id[learner].address)
 
+    def _end_claims(self) -> None:
+        """Forget the claim of an empty node once it is reached as a member, or has stopped asking."""
+        node = self._node
+        members = node.directory.membership.members.by_id
+        for name, (storage_id, asked_at) in list(self._claims.items()):
+            reached = [members[holder].storage_id for holder in self._holders(name) if holder in node.connected]
+            if storage_id in reached or node.clock.now - asked_at >= self._patience:
+                del self._claims[name]
+
     def _complete(self, learner: int, name: str) -> None:
-        predecessors, hello = [each for each in self._holders(name) if each != learner], self._peers.hellos.get(learner)
+        """Make a learner a voter in place of the other holders of its name, or remove it if one of them is back."""
+        predecessors = [holder for holder in self._holders(name) if holder != learner]
         if any(map(self._is_connected, predecessors)):
+            # The predecessor was only down, and still has its data, so it wins.
             if self._is_absent(learner):
                 self._change([_removal(learner)], f"removes node {learner}: another member runs at {name}")
-        elif hello is not None and hello.members:
-            promotion = MemberChange(operation=MemberOperation.PROMOTE, node_id=learner)
-            instead = "".join(f", instead of node {each}" for each in predecessors)
-            self._change([promotion, *map(_removal, predecessors)], f"makes {name} a voter, as node {learner}{instead}")
+            return
+
+        hello = self._peers.hellos.get(learner)
+        if hello is None or not hello.members:
+            return  # it has not connected yet, or has a fixed id: then it stays a learner until an operator promotes it
+
+        # The change is refused until the learner has caught up.
+        promotion = MemberChange(operation=MemberOperation.PROMOTE, node_id=learner)
+        instead = "".join(f", instead of node {each}" for each in predecessors)
+        self._change([promotion, *map(_removal, predecessors)], f"makes {name} a voter, as node {learner}{instead}")
 
     def _change(self, changes: list[MemberChange], text: str) -> None:
         """Propose changes with the checks for an operator's. One that is not possible now is tried again later."""
