@@ -106,8 +106,10 @@ def _default_directory(config: Config, position: int) -> str:
     directory = f"octopii-{position}"
     hosts = [parse_address(name)[0] for name in config.members]
     own = hosts[position - 1]
-    if Path(directory).exists() or is_loopback(own) or hosts.count(own) > 1:
+    may_share_host = is_loopback(own) or hosts.count(own) > 1  # other directories are then those of other members
+    if Path(directory).exists() or may_share_host:
         return directory
+    # If the node has had another position in the list, it would start empty, and replace itself as a member.
     others = sorted(path.name for path in Path().glob("octopii-*") if path.name.removeprefix("octopii-").isdigit())
     if others:
         text = f"this node would use {directory}, but {others[0]} exists: choose one with data_dir (--data-dir)"

@@ -113,20 +113,26 @@ class MembershipStore:
             self._try_save(SavedMembership(index, conf_state, members, index))
 
     def on_applied(self, index: int, conf_state: ConfState, members: Members) -> bool:
-        """Take over the applied members, addresses and storage ids; False if newer ones are known."""
+        """Take over the applied members, addresses and storage ids; False if newer ones are known.
+
+        A change of the members is saved when it is committed, but an address or a storage id only when it is applied.
+        So what is saved can be ahead of the apply thread, and must never go back to it.
+        """
         saved = self.saved
         if saved is None or index >= saved.index:
-            saved = SavedMembership(index, conf_state, members, index)
-        elif index > saved.applied:
-            newer = saved.members.copy()
-            newer.update_addresses(members)
-            saved = SavedMembership(saved.index, saved.conf_state, newer, index)
-        else:
+            self._try_save(SavedMembership(index, conf_state, members, applied=index))
+            return True
+        if index <= saved.applied:
             return False  # entries are applied again after a restart
-        self._try_save(saved)
+
+        # A later change is saved already, so it decides who is a member. Only the addresses and storage ids are new.
+        merged = saved.members.copy()
+        merged.update_addresses(members)
+        self._try_save(SavedMembership(saved.index, saved.conf_state, merged, applied=index))
         return True
 
     def _try_save(self, membership: SavedMembership) -> None:
+        """Put a membership into effect at once. If the disk is full, `tick` writes it later."""
         self._unsaved = None
         try:
             self.save(membership)
