@@ -149,13 +149,17 @@ def member_replace(
     with cluster.connect(longest_call=_CALL_SECONDS) as client:
         members = _members(client)
         change = _Change(client, cluster.timeout)
-        is_voter = members.get(new_id, {}).get("role") == "voter"
-        if not (is_voter and node_id in client.node_status()["removed"]):
+        if members.get(new_id, {}).get("role") != "voter":
             _require_member(members, node_id)
-        if not is_voter:
             change.add_learner(members, new_id, address)
             change.complete(new_id, [promote_learner(new_id), remove_node(node_id)])
+        elif node_id not in client.node_status()["removed"]:
+            # The new node is a voter already. That is fine if an earlier run of this command has removed the old
+            # member, but a mistyped id must not look like such a success.
+            _require_member(members, node_id)
         if node_id in change.final_members():
+            # The new node got its vote in another way. To remove the old member now would shrink the cluster, which
+            # the operator has not asked for.
             fail(f"node {new_id} is already a voter; to go on, run: octopii member remove {node_id}", EXIT_USAGE)
     text = f"node {new_id} has replaced node {node_id}"
     print_change(text, {"id": new_id, "address": address, "role": "voter", "replaced": node_id}, as_json=as_json)
@@ -196,8 +200,10 @@ def member_set(
     with cluster.connect(longest_call=_CALL_SECONDS) as client:
         members = _members(client)
         current = dict.fromkeys(members[node_id]["address"] for node_id in sorted(members))
-        added, removed = [name for name in wanted if name not in current], [n for n in current if n not in wanted]
+        added = [name for name in wanted if name not in current]
+        removed = [name for name in current if name not in wanted]
         if added and removed:
+            # Names are compared as strings, so a list in another spelling would remove every member.
             fail(
                 f"the list would add {', '.join(added)} and remove {', '.join(removed)}, so nothing was changed; spell "
                 "the names as octopii member list does, or add in one step and remove in another",
@@ -219,11 +225,13 @@ def member_leave(
     """Remove a running member, and wait until it has stopped. Then its host can be switched off."""
     deadline = time.monotonic() + cluster.timeout
     with cluster.connect(longest_call=_CALL_SECONDS) as client:
-        found, members = _find_id(client, node_id), _members(client)
-        if found not in client.node_status()["removed"]:
+        found = _find_id(client, node_id)
+        members = _members(client)
+        was_removed = found in client.node_status()["removed"]  # for example by an earlier run of this command
+        if not was_removed:
             _require_member(members, found)
             _Change(client, cluster.timeout).remove(found)
-    if found in members:
+    if found in members:  # the cluster forgets the address of a removed node, so a later run cannot wait for it
         with cluster.connect_to(members[found]["address"], timeout=_CALL_SECONDS) as leaving:
             while _takes_part(leaving):
                 if time.monotonic() > deadline:
@@ -250,7 +258,7 @@ def _find_id(client: BlockingClient, text: str) -> int:
     addresses = {node_id: info["address"] for node_id, info in sorted(_members(client).items())}
     hosts = {node_id: address.rpartition(":")[0] for node_id, address in addresses.items()}
     found = [each for each, host in hosts.items() if text in (addresses[each], host, host.partition(".")[0])]
-    if len(found) != 1:
+    if len(found) != 1:  # even a whole address fits two members while a successor replaces its predecessor
         listed = ", ".join(f"node {each} at {addresses[each]}" for each in found or addresses)
         problem = "fits several members; choose by id" if found else "is not a member; the members are"
         fail(f"{text!r} {problem}: {listed}", EXIT_USAGE)
@@ -318,7 +326,7 @@ class _Change:
                 self._wait(str(error))
 
     def set_names(self, names: list[str]) -> None:
-        """Remove the members that have none of these names, those that are down first. Add a learner for new names."""
+        """Remove the members that have none of these names, and add a learner for each new name."""
         while True:
             try:
                 members = _members(self._client)
@@ -326,14 +334,17 @@ class _Change:
                 present = {info["address"] for info in members.values()}
                 missing = [name for name in names if name not in present]
                 if unlisted:
-                    self._client.remove_node(min(unlisted, key=lambda each: (members[each]["connected"], -each)))
+                    self._client.remove_node(_next_to_remove(members, unlisted))
                 elif missing:
                     used = {*members, *self._client.node_status()["removed"]}
-                    self._client.add_learner(unused_id(names.index(missing[0]) + 1, len(names), used), missing[0])
+                    position = names.index(missing[0]) + 1
+                    self._client.add_learner(unused_id(position, len(names), used), missing[0])
                 else:
                     self.final_members()
                     return
-            except (NotApplied, OutcomeUnknown, ConfigError) as error:  # the leader may have made a change meanwhile
+            except (NotApplied, OutcomeUnknown, ConfigError) as error:
+                # The leader admits and removes listed nodes too, so a step may no longer fit, which is a `ConfigError`.
+                # The next round looks at the members again.
                 self._wait(str(error))
 
     def final_members(self) -> set[int]:
@@ -357,6 +368,15 @@ class _Change:
             print(f"waiting: {escape_controls(reason)}", file=sys.stderr, flush=True)
             self._reported = reason
         time.sleep(_LOOK_AGAIN_SECONDS)
+
+
+def _next_to_remove(members: dict[int, Any], unlisted: list[int]) -> int:
+    """Return the highest of these ids, but a member that is down before any that is running.
+
+    Without the running one, too few of the remaining voters might be working, and the leader would refuse the change.
+    """
+    down = [node_id for node_id in unlisted if not members[node_id]["connected"]]
+    return max(down or unlisted)
 
 
 def _missing(node_id: int, progress: dict[str, Any]) -> str:
