@@ -95,6 +95,11 @@ class MembershipStore:
 
     def save_committed(self, committed: int) -> None:
         """Write the changes up to the commit index. Raises `LogFull`."""
+        if self._unsaved is not None and self.unsaved_changes(committed):
+            # The changes follow the membership that a full disk has held up, so that one goes first. Otherwise they
+            # would be applied to an older membership, and `tick` would then undo them.
+            self.save(self._unsaved)
+            self._unsaved = None
         saved = self.saved
         for entry in self.unsaved_changes(committed):
             members = self.members.copy()
