@@ -73,7 +73,7 @@ def test_a_halted_node_is_called_halted(octopii_cluster: Any, caplog: pytest.Log
     assert all(member["halted_at"] for member in cluster.nodes[1].status["members"].values())
     first, _, *rows = invoke("status", "--cluster", cluster.addresses[1]).stdout.decode().splitlines()
     assert "MemoryError: no room for dessert" in first
-    assert [", halted " in row for row in rows] == [True] * 3
+    assert [", halted " in row for row in rows[:3]] == [True] * 3  # a line about the program may follow
     wait_long(lambda: caplog.text.count("the cluster has halted") >= 3)
     assert sum("dessert" in each.message for each in caplog.records if hasattr(each, "node_id")) == 3
 
