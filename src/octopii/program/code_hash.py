@@ -5,8 +5,8 @@ import, and the scripts of a class with tables, which may come from other files.
 and the version of Python do not count. Octopii and the standard library are left out, and other installed packages are
 described separately (`packages.py`).
 
-Up to release 1.8, a class without transactions needed no keyword. So the data of a program that says
-`transactional=False` may have been written by the same code without these words, and such a program has a second hash.
+A program that says `transactional=False` has a second hash, without these words. The reason is in
+`replica/disk/local_program.py`.
 """
 
 import ast
