@@ -106,8 +106,10 @@ class ReceiptBook:
                 break
             closed += 1
         if not closed:
-            return
+            return  # an earlier receipt or `AcceptReplay` has closed them, or this replica has run no command
 
+        # Digests are running ones, so only the newest of the closed receipts is compared, and only if it is for the
+        # same entry. The first contradiction stays, because it tells where the difference began.
         own = receipts[closed - 1]
         if own.index == right.index and self.contradiction is None:
             if own != right and own.contradicts(right):
@@ -116,6 +118,8 @@ class ReceiptBook:
                 first = receipts[0].index
                 self.contradiction = Contradiction(first, own.index, logged_at, keys, has_other_outcomes, skipped)
             elif own.columns == right.columns:
+                # With other fields or baselines, the two receipts compare only in part. That halts nobody, but it does
+                # not confirm a replay either.
                 self.checked_index = own.index
 
         self.state = replace(self.state, open=receipts[closed:])

@@ -66,35 +66,59 @@ class Decision(enum.Enum):
 def decide(facts: Evidence) -> Decision:
     """Return the next step; see the module's docstring."""
     assert facts.witnesses.keys() <= facts.present.keys(), "a witness is connected"
-    if _is_proven(facts):
+    if _is_trusted(facts) or _has_witness_with_same_code(facts) or _have_all_stopped_cleanly(facts):
         return Decision.CONFIRM
     if facts.is_contradicted:
+        # The witnesses win, even against `accept_replay`: callers may have results from their state.
         return Decision.FETCH_SNAPSHOT if _has_stopped_before_witnesses(facts) else Decision.HALT_CONTRADICTED
     if facts.is_incomparable:
+        # Waiting does not help, because the next comparison would lack the field too.
         return Decision.CONFIRM if facts.may_vouch else Decision.FETCH_SNAPSHOT
-    if facts.may_vouch and (facts.is_late or (facts.present.keys() == facts.others and not facts.witnesses)):
+
+    # Nothing confirms or contradicts the state so far. Even a node that may vouch first gives a witness, or an absent
+    # member that may be one, the time to contradict it.
+    is_nobody_to_ask = _are_all_present(facts) and not facts.witnesses
+    if facts.may_vouch and (facts.is_late or is_nobody_to_ask):
         return Decision.VOUCH
     if not facts.others:
         return Decision.HALT_ALONE
     return Decision.ASK_OPERATOR if facts.is_late else Decision.WAIT
 
 
-def _is_proven(facts: Evidence) -> bool:
-    trusted = facts.trusted_index
+def _is_trusted(facts: Evidence) -> bool:
+    """Whether every command that may have been acknowledged is in the trusted part of the log."""
+    return facts.trusted_index >= min(facts.read_index, facts.last_command_index)
+
+
+def _has_witness_with_same_code(facts: Evidence) -> bool:
+    """Whether this code has produced the acknowledged effect of all later entries, so that the replay repeats it."""
+    return _is_code_of_witnesses(facts) and any(each.since <= facts.trusted_index for each in facts.witnesses.values())
+
+
+def _have_all_stopped_cleanly(facts: Evidence) -> bool:
+    """Whether nobody has answered a command after the trusted entry, so that any effect of the later ones will do.
+
+    A member that is absent, serves or was killed names no such stop, and may have answered anything.
+    """
     stops = [facts.stopped_at, *(each.stopped_at for each in facts.present.values())]
-    return (
-        trusted >= min(facts.read_index, facts.last_command_index)
-        or (_is_code_of_witnesses(facts) and min(each.since for each in facts.witnesses.values()) <= trusted)
-        or (facts.present.keys() == facts.others and min(stops) > 0 and max(stops) <= trusted)
-    )
+    return _are_all_present(facts) and all(0 < stop <= facts.trusted_index for stop in stops)
+
+
+def _are_all_present(facts: Evidence) -> bool:
+    return facts.present.keys() == facts.others
 
 
 def _is_code_of_witnesses(facts: Evidence) -> bool:
+    """Whether there are witnesses, and all run this code. An empty hash stands for unknown code, which equals none."""
     return bool(facts.code) and {each.code for each in facts.witnesses.values()} == {facts.code}
 
 
 def _has_stopped_before_witnesses(facts: Evidence) -> bool:
-    """Whether they run this code, and the earlier code has applied there all that it has applied here."""
+    """Whether the witnesses run this code, and the earlier code has applied there all that it has applied here.
+
+    The node then differs because it has run commands of the earlier code with the new one. Their state has all that it
+    has ever answered, so it loses nothing by taking that state. After a kill, nobody knows how far it had got.
+    """
     is_known = facts.has_never_served or facts.stopped_at > 0
     have_changed_later = all(each.since >= max(facts.stopped_at, 1) for each in facts.witnesses.values())
     return _is_code_of_witnesses(facts) and is_known and have_changed_later

@@ -85,18 +85,26 @@ class ContradictionHandler:
             case Step.TAKE_LEADERS_STATE:
                 self._resync.fetch_unchecked()
             case Step.SERVE_OWN_STATE:
-                self.given_up_index = found.logged_at
-                # Only the other members count its digests so far as votes, so both sides could be outvoted.
-                self._detector.forget_before(self._detector.newest.index + 1)
-                text = "has accept_replay, and gives up what was acknowledged from entry %d on: it differs in %s"
-                self._node.logger.warning(text, found.first, found.differences)
-                self._set_refusal(None)
-                self.on_confirmed()
+                self._give_up(found)
             case Step.HALT:
-                self._set_refusal(None)
-                self._verdicts.maybe_halt()  # a verdict also tells which code the leader ran
-                if availability.failure is None:
-                    self._detector.report_contradiction(found)
+                self._halt(found)
+
+    def _give_up(self, found: Contradiction) -> None:
+        """Serve the own state. The status tells the leader, which then logs `AcceptReplay`."""
+        self.given_up_index = found.logged_at
+        # Only the other members count its digests so far as votes, so both sides could be outvoted.
+        self._detector.forget_before(self._detector.newest.index + 1)
+        text = "has accept_replay, and gives up what was acknowledged from entry %d on: it differs in %s"
+        self._node.logger.warning(text, found.first, found.differences)
+        self._set_refusal(None)
+        self.on_confirmed()
+
+    def _halt(self, found: Contradiction) -> None:
+        """Halt for a verdict if one has overruled the node too, because that also tells which code the leader ran."""
+        self._set_refusal(None)  # a verdict halts no node that still counts as unconfirmed
+        self._verdicts.maybe_halt()
+        if self._node.availability.failure is None:
+            self._detector.report_contradiction(found)
 
     def on_confirmed(self) -> None:
         """The node has passed the other checks, so decide about a verdict from which its replay has differed."""
@@ -144,7 +152,8 @@ class ContradictionHandler:
         has_receipts = node.agreement.receipts.checks is not ResultChecks.MAJORITY
         has_later_membership = found is not None and membership is not None and membership.index > found.last
         saved = node.directory.checkpoints.newest
-        is_ahead = saved is not None and self._pipeline.applied_index < saved.contradicted_at <= node.raft.committed
+        contradicted_at = 0 if saved is None else saved.contradicted_at  # by an earlier process
+        is_receipt_ahead = self._pipeline.applied_index < contradicted_at <= node.raft.committed
         served_index = max(map(health.applied_index, serving), default=0)
         overruled = self._verdicts.overruled
         logged_at = max(0 if found is None else found.logged_at, 0 if overruled is None else overruled.at)
@@ -165,7 +174,7 @@ class ContradictionHandler:
             is_resyncing=self._resync.is_running,
             has_state_to_lose=self._resync.has_state_to_lose,
             may_have_majority=found is not None and has_receipts and self._detector.may_have_majority(found),
-            may_differ_again=found is None and failure is None and is_ahead,
+            may_differ_again=found is None and failure is None and is_receipt_ahead,
             has_halted_peer=any(map(health.halted_at, health.reachable_voters)),
             has_working_peer=any(map(health.is_working, node.connected)),
             has_serving_peer=bool(serving),

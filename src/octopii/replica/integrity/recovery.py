@@ -86,8 +86,7 @@ def decide(event: Event, facts: RecoveryFacts) -> Step:
             # Without another member, the state of the verdict may be lost.
             return Step.SERVE_OWN_STATE if _may_give_up(facts) and not facts.has_working_peer else Step.HALT
         case Event.HALTED:
-            is_allowed = facts.wants_resync and (facts.accepts_replay or not facts.is_between_programs)
-            return Step.TAKE_LEADERS_STATE if is_allowed or facts.has_never_served else Step.HALT
+            return Step.TAKE_LEADERS_STATE if _may_resync(facts) else Step.HALT
         case Event.SNAPSHOT_OFFERED:
             return Step.TAKE_LEADERS_STATE if _may_discard_state(facts) else Step.WAIT
 
@@ -96,14 +95,18 @@ def _step_after_receipt(facts: RecoveryFacts) -> Step:
     if facts.is_behind:
         return Step.HALT  # it would wait for ever to catch up
     if facts.is_checking or facts.is_standby or facts.is_given_up:
+        # The difference may still end without a halt: a snapshot may replace the state, or the log may soon say that
+        # an operator has given up this receipt.
         return Step.WAIT
     if not facts.is_from_replay:
         return Step.HALT  # a forgotten `accept_replay` must not give up later results
     if facts.has_joined_later and facts.has_serving_peer:
         return Step.TAKE_LEADERS_STATE  # a new member has no state to lose, and the hosts may have changed since
 
-    if not (_may_give_up(facts) and facts.is_voter) or facts.is_receipt_served:
+    if not (_may_give_up(facts) and facts.is_voter):
         return Step.HALT
+    if facts.is_receipt_served:
+        return Step.HALT  # the acknowledged state wins for as long as a member serves it
     if facts.wants_resync and facts.has_halted_peer:
         # The operator has not restarted all halted voters, so the flags ask for the state of a leader that is down.
         return Step.HALT
@@ -119,11 +122,27 @@ def _may_give_up(facts: RecoveryFacts) -> bool:
     return facts.accepts_replay and not facts.is_after_catch_up
 
 
+def _may_resync(facts: RecoveryFacts) -> bool:
+    """Whether a node that has halted asks for the leader's state."""
+    if facts.has_never_served:
+        return True  # no caller has a result from its state
+    if facts.is_between_programs:
+        # Either program may have been the right one, so a standing `on_divergence` is not enough consent.
+        return facts.wants_resync and facts.accepts_replay
+    return facts.wants_resync
+
+
 def _may_discard_state(facts: RecoveryFacts) -> bool:
+    """Whether the leader's snapshot may replace the state.
+
+    If the leader is the faulty member, an operator will want the state that the other voters share. So they keep it.
+    """
     if facts.accepts_replay and facts.wants_resync:
         return True
     if facts.is_resyncing:
+        # The node has asked for this snapshot. Only a state with which a majority may have served needs more consent.
         return facts.accepts_replay or not (facts.has_state_to_lose and facts.may_have_majority)
     if not facts.is_voter or facts.is_standby:
         return True  # an operator cannot choose its state
+    # The leader offers the snapshot because the node lags. A restart must not make the node forget that it differs.
     return not (facts.may_have_majority or facts.may_differ_again)
