@@ -3,9 +3,10 @@
 import pytest
 from msgspec.structs import replace
 
-from octopii.replica.apply.gate import ActiveProgram
+from octopii.replica.apply.gate import ActiveProgram, Precopy
 from octopii.replica.deploy.decision import Facts, GiveUp, HandOver, NoState, decide
-from octopii.wire.entries import NameProgram, RenameProgram, SetHold, SwitchProgram
+from octopii.replica.deploy.phases import Phase
+from octopii.wire.entries import NameProgram, RenameProgram, SetHold, SetPrecopy, SwitchProgram
 from octopii.wire.peer_messages import DeployStatus
 
 NONE, RUNNING = ActiveProgram(), ActiveProgram("a", 5)
@@ -45,6 +46,8 @@ B, READY, KILLED = standby(), standby(covered=30), standby(covered=20)
 X, Y = (standby(covered=30, hashes={"orders": value}) for value in (1, 2))
 P, Q = replace(A, packages="-pkg00000001"), replace(A, packages="-pkg00000002")
 NEW = {"is_new": True, "excused": frozenset({3})}
+COPYING = {"precopy": Precopy("b", 25, 7)}
+COPIED = COPYING | {"phase": Phase.CAUGHT_UP}
 
 CASES = [
     case("all agree on a name", NONE, [A, A, A], NameProgram("a")),
@@ -74,6 +77,12 @@ CASES = [
     case("a standby has not loaded", RUNNING, [A, B, standby(has_loaded=False)], None),
     case("a majority gets a hold", RUNNING, [A, B, B], SetHold(5, 0, "b")),
     case("no hold after a failure", RUNNING, [A, B, B], None, may_hold=False),
+    case("a pre-copy comes first", RUNNING, [A, B, B], SetPrecopy(5, 0, "b"), phase=Phase.DUE),
+    case("commands go on during it", RUNNING, [A, B, B], None, phase=Phase.LOADING, **COPYING),
+    case("the hold follows it", RUNNING, [A, B, B], SetHold(5, 0, "b"), **COPIED),
+    case("but not beside a snapshot", RUNNING, [A, B, B], None, is_taking_snapshot=True, **COPIED),
+    case("its standbys are awaited", RUNNING, [A, B, None], None, **COPYING),
+    case("until they are late", RUNNING, [A, B, None], SetPrecopy(5, 25, ""), is_late=True, **COPYING),
     case("one has the state", HELD, [A, READY, KILLED], None),
     case("a majority has the state", HELD, [A, READY, READY], switch(30, 30)),
     case("equal hashes", HELD, [A, X, X], switch(30, 30, hashes=X.hashes)),
@@ -86,6 +95,7 @@ CASES = [
     case("to one that serves", RUNNING, [B, standby("a", has_state=True), A], to(3)),
     case("a standby with the state stays", RUNNING, [standby("a", has_state=True), B, B], None),
     case("all have stopped cleanly", RUNNING, [stopped(20), stopped(20), stopped(10)], switch(20)),
+    case("no switch to the active program", RUNNING, [stopped(20, "a")] * 3, NoState()),
     case("the log is not applied", RUNNING, [stopped(20)] * 3, None, is_at_end=False),
     case("the others fetch first", RUNNING, [stopped(20), stopped(10), stopped(10)], None),
     case("but not for ever", RUNNING, [stopped(20), stopped(10), stopped(10)], GiveUp, is_late=True),

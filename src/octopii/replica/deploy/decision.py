@@ -1,7 +1,7 @@
 """What the leader does next about the active program. It is a pure function of what the members have reported."""
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
 import msgspec
 
@@ -85,11 +85,14 @@ def decide(facts: Facts) -> Decision:
 
 
 def _name(facts: Facts) -> NameProgram | None:
-    """A majority will do before the first command. After that, a minority may have acknowledged another effect."""
-    program, absent = majority_program(facts.reports, facts.voters), facts.members - facts.reports.keys()
+    """Name the first program of a cluster, once that cannot disown anything that a member has answered."""
+    program = majority_program(facts.reports, facts.voters)
     if not program or not all(each.wants_name for each in facts.reports.values()):
         return None
+    absent = facts.members - facts.reports.keys()
+    # A minority with other code may have acknowledged another effect of a command, so all members have to agree.
     all_agree = not absent and all(each.program == program for each in facts.reports.values())
+    # Before the first command, a majority will do. Entries that the leader has not applied may have that command.
     is_first = facts.is_new and facts.is_at_end and absent <= facts.excused
     return NameProgram(program) if all_agree or is_first else None
 
@@ -113,46 +116,78 @@ def next_program(facts: Facts) -> str:
 
 
 def _decide_as_active(facts: Facts) -> Decision:
-    active, precopy, program = facts.active, facts.precopy, next_program(facts)
+    """The leader has the state. It pre-copies and holds the commands, and the next program inherits all of them."""
+    active = facts.active
+    precopy = facts.precopy
+    program = next_program(facts)
     if facts.phase is Phase.DUE:
         return SetPrecopy(active.since, precopy.began_at, program)
     if facts.phase in (Phase.LOADING, Phase.CATCHING_UP):
-        return None
+        return None  # commands go on until the standbys have little left to do
     if facts.phase is not None and precopy.term == facts.term and facts.is_taking_snapshot:
         return None  # the hold would take a second snapshot of the classes beside it
     if facts.phase is None and precopy.program and facts.is_late:
         # The standbys have not come back, or wait in vain for the last record.
         return SetPrecopy(active.since, precopy.began_at, "")
+
     if program != active.held_for:
+        # With a program, this begins its hold. Without one, it ends the hold: the switch is done, has failed, or has
+        # lost its majority. No command may build on an inherited state that a crash of this leader would lose.
         return SetHold(active.since, active.held_at, program) if facts.may_release else None
-    return _switch(facts, program, base=active.held_at) if program else None
+    if not program:
+        return None
+    return _switch(facts, program, base=active.held_at)
 
 
 def _decide_as_standby(facts: Facts) -> Decision:
-    active, own = facts.active, facts.reports[facts.leader]
-    voters = {member: each for member, each in facts.reports.items() if member in facts.voters}
-    with_state = frozenset(member for member, each in voters.items() if each.has_state)
+    """The leader serves nobody. Of the states that the cluster could continue with, the first of these wins.
+
+    1. That of a voter with the active program, which has every command.
+    2. A state that voters with the next program have loaded, and that has every command that anybody has answered.
+    3. A replay of the log by other code, for which a voter vouches. That can change acknowledged results.
+    """
+    with_state = _voters_where(facts, lambda report: report.has_state)
     if with_state:
-        serving = frozenset(member for member in with_state if not voters[member].is_standby)
-        return None if own.has_state else HandOver(serving or with_state)
+        if facts.reports[facts.leader].has_state:
+            return None  # it is about to serve; see `roles.py`
+        serving = with_state & _voters_where(facts, lambda report: not report.is_standby)
+        return HandOver(serving or with_state)
     if not facts.is_at_end:
-        return None
-    program, base = majority_program(facts.reports, facts.voters), _last_answered(facts)
-    sources = _prepared(facts, program, base) if program != active.name else {}
+        return None  # the rest of the log may have further commands, or a switch
+
+    program = majority_program(facts.reports, facts.voters)
+    base = _last_answered(facts)
+    # If most voters run the active program again, there is nothing to switch to.
+    sources = _prepared(facts, program, base) if program != facts.active.name else {}
     if facts.leader in sources:
         return _switch(facts, program, base=base)  # the others fetch the leader's snapshot
     if sources:
-        return HandOver(frozenset(sources))
+        return HandOver(frozenset(sources))  # standbys fetch a snapshot only from the leader
+
     if facts.awaits_absent and not facts.reports.keys() >= facts.members:
-        return None
+        return None  # an absent member may bring the state, or promise that it has answered no later command
+    return _fall_back_on_replay(facts)
+
+
+def _fall_back_on_replay(facts: Facts) -> SwitchProgram | HandOver | NoState:
+    """Continue with a replay for which a voter vouches. Only that voter has this state, so it has to lead."""
+    own = facts.reports[facts.leader]
     if own.vouches:
+        active = facts.active
         return SwitchProgram(active.since, active.held_at, facts.term, own.program, facts.applied, source=facts.leader)
-    vouching = frozenset(member for member, each in voters.items() if each.vouches)
+    vouching = _voters_where(facts, lambda report: report.vouches)
     return HandOver(vouching) if vouching else NoState()
 
 
+def _voters_where(facts: Facts, condition: Callable[[DeployStatus], bool]) -> frozenset[int]:
+    return frozenset(member for member, report in facts.reports.items() if member in facts.voters and condition(report))
+
+
 def _last_answered(facts: Facts) -> int:
-    """Return an entry after which no member has answered a call, or will."""
+    """Return an entry after which no member has answered a call, or will. A switch cancels the later commands.
+
+    Learners answer calls too. A member that is absent, or can promise nothing, may have answered the whole log.
+    """
     bounds = [facts.active.since, facts.members_changed_at]
     for member in facts.members:
         report = facts.reports.get(member)
@@ -170,11 +205,19 @@ def _prepared(facts: Facts, program: str, base: int) -> dict[int, DeployStatus]:
 
 
 def _switch(facts: Facts, program: str, *, base: int) -> SwitchProgram | GiveUp | None:
+    """Switch once most voters have loaded the state at entry `base` with the same result.
+
+    Each standby runs the migrations itself, so the results can differ. That of the majority wins: the switch has its
+    hashes, and a member with other hashes needs a new snapshot.
+    """
     prepared = list(_prepared(facts, program, base).values())
     for each in prepared:
-        if 2 * sum(other.hashes == each.hashes for other in prepared) > len(facts.voters):
+        agreeing = sum(other.hashes == each.hashes for other in prepared)
+        if 2 * agreeing > len(facts.voters):
             return SwitchProgram(facts.active.since, facts.active.held_at, facts.term, program, base, each.hashes)
-    if len(prepared) < sum(each.program == program for member, each in facts.reports.items() if member in facts.voters):
+
+    with_program = _voters_where(facts, lambda report: report.program == program)
+    if len(prepared) < len(with_program):  # a voter that is still loading may complete a majority
         return GiveUp(program, "its members have not loaded the state in time") if facts.is_late else None
     fields = ", ".join(map(repr, _differing_fields(each.hashes for each in prepared)[:MAX_NAMED_FIELDS]))
     return GiveUp(

@@ -73,14 +73,18 @@ class StateFallback:
 
     def step(self, leader: DeployStatus | None) -> None:
         """Give up if no snapshot comes. `leader` is the report of the leader, if that is another node."""
-        node, clock = self._node, self._node.clock
+        node = self._node
+        clock = node.clock
         self._record()
         if self.skipped is None:
             return
         if self._receiver.is_receiving or self._pipeline.is_restoring:
             self._had_data_at = clock.now
+        # A leader that stands by helps only with a later state than the one that this program has failed to load.
         has_source = leader is not None and (not leader.is_standby or leader.covered > self.skipped.index)
-        if has_source or self._pipeline.is_restoring or (node.leadership.leader and not self._catch_up.is_done):
+        # Until the node has caught up, it asks for no snapshot, so that time does not count against the others.
+        is_catching_up = bool(node.leadership.leader) and not self._catch_up.is_done
+        if has_source or is_catching_up or self._pipeline.is_restoring:
             self._had_source_at = clock.now
         if clock.running_since(self._had_source_at) > SOURCE_ELECTIONS * node.config.election_timeout:
             self._give_up("no other member serves; once one does, this node can try the present state instead")

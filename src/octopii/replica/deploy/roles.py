@@ -43,7 +43,11 @@ class Situation(msgspec.Struct, frozen=True, kw_only=True):
 
 def must_stand_by(role: Role, *, has_state: bool, may_be_foreign: bool) -> bool:
     """Whether a node begins to stand by. `may_be_foreign` says that it is new, or has served with another program."""
-    return role is not Role.STANDING_BY if not has_state else role is Role.SERVING and may_be_foreign
+    if not has_state:
+        return role is not Role.STANDING_BY
+    # The state looks complete, but a later entry may cancel commands that it has. So the node waits for an active
+    # leader once. A node that is returning has met that leader already.
+    return may_be_foreign and role is Role.SERVING
 
 
 def next_step(facts: Situation) -> Step | None:
