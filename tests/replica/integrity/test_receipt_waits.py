@@ -131,3 +131,18 @@ def test_command_of_the_store_takes_one_sync():
     call = client.propose(STORE_COMMAND, for_store=True)
     cluster.wait(call)
     assert duration(call) < 1.5 * SYNC_SECONDS
+
+
+def test_time_as_a_follower_does_not_count_as_a_wait_in_the_queue():
+    cluster, first, second = steady_cluster()
+    node = cluster.leader
+    first.propose(VISIT)
+    wait_for_sync(cluster)
+    second.propose(VISIT)
+    cluster.world.run_until(lambda: node.replica.calls.proposals.queue)
+    node.enter(lambda: node.replica.raft.transfer_leader(2))
+    cluster.world.run(10.0)
+    cluster.leader.enter(lambda: cluster.nodes[2].replica.raft.transfer_leader(1))
+    cluster.world.run_until(lambda: cluster.leader is node)
+    cluster.wait(first.propose(VISIT))
+    assert node.replica.statistics.queue.report()["sum"] < 5.0
