@@ -7,11 +7,12 @@ import pytest
 from octopii.errors import ShuttingDown
 from octopii.replica.apply.members import Member, Members
 from octopii.replica.apply.receipts import Contradiction
-from octopii.replica.apply.write_digests import Comparison
+from octopii.replica.apply.write_digests import Comparison, Judgement
 from octopii.replica.integrity.divergence import DivergenceDetector, WitnessComparison
 from octopii.replica.integrity.resync import Resync
 from octopii.replica.snapshot.snapshot_transfer import SnapshotSender
 from octopii.replica.snapshot.snapshotter import Snapshotter
+from octopii.wire.entries import LeaderVerdict
 from octopii.wire.peer_messages import CodeStatus, MemberStatus
 from tests.replica.parts import Parts, without_terms
 
@@ -90,6 +91,12 @@ def test_late_report_blames_no_member_that_has_agreed_since(node):
     assert not node.detector.diverged
 
 
+def test_node_has_no_vote_from_the_entry_at_which_it_differs_from_a_receipt(node):
+    node.parts.node.agreement.contradiction = Contradiction(9, 9, 10, [], has_other_outcomes=True)
+    node.report(10, {1: b"x", 2: b"y", 3: b"x"})
+    assert 2 not in node.detector.diverged
+
+
 # --- witnesses --------------------------------------------------------------------------------------------------------
 
 
@@ -128,6 +135,11 @@ def test_earlier_agreement_with_a_witness_hides_no_difference(node):
 def test_resync_waits_until_a_majority_has_judged_the_leader(node):
     assert not node.requests_snapshot()
     node.report(10, {1: b"x", 2: b"y", 3: b"y"})
+    assert node.requests_snapshot()
+
+
+def test_resync_after_a_verdict_needs_no_majority(node):
+    node.detector.on_verdict(Judgement(10, LeaderVerdict(9, 2, "a", b"y", {}), Comparison(9, b"x")))
     assert node.requests_snapshot()
 
 
