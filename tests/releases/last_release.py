@@ -75,7 +75,7 @@ LEFT_OUT = (
     "--deselect=tests/walrus/test_following.py::test_waiting_for_entries",
 )
 
-MOVED_IMPORTS = (
+MOVED_NAMES = (
     ("tests/conftest.py", "from octopii.compat import deprecation", "from octopii.base import warn as deprecation"),
     ("tests/typed/test_member_names.py", "import BEFORE_SWITCH, set_within", "import set_within"),
     *(
@@ -90,6 +90,20 @@ MOVED_IMPORTS = (
             "typed/test_unusual_records",
         )
     ),
+    *(
+        (f"tests/sql/{name}.py", f"machine._{member}", f"machine._octopii_file.{member}")
+        for member, names in {
+            "path": "differential/comparison test_checkpoints test_flags test_quick test_reads test_result_codes",
+            "writer": "test_budget test_checkpoints test_connection_state test_free_pages test_large_transactions "
+            "test_quick",
+            "reader": "test_known_reads",
+            "trial": "test_free_pages",
+        }.items()
+        for name in names.split()
+    ),
+    ("tests/django/test_project.py", "sql.state_machine.DJANGO", "sql.database_file.DJANGO"),
+    ("tests/sql/test_flags.py", "sql.state_machine.cluster_version_of", "sql.client_commands.cluster_version_of"),
+    ("tests/sql/test_reads.py", 'sql.SqliteStateMachine, "_holds_turn"', '"octopii.sql.client_queries.holds_turn"'),
     ("tests/sql/test_budget.py", "environment.replay_advice", "environment.effects.replay_advice"),
     ("tests/typed/test_canonical.py", "environment.jobs", "environment.effects.jobs"),
     ("tests/replica/calls/ways_out.py", ").has_run_statement", ").query_run.has_run_statement"),
@@ -149,11 +163,11 @@ def check_installation(directory, source):
 
 
 def follow_moves(directory):
-    """Correct the imports of `MOVED_IMPORTS` in the release's files."""
-    for name, old, new in MOVED_IMPORTS:
+    """Correct the names of `MOVED_NAMES` in the release's files."""
+    for name, old, new in MOVED_NAMES:
         text = (directory / name).read_text(encoding="utf-8")
         if old not in text:
-            sys.exit(f"{name} has no line {old!r}; correct MOVED_IMPORTS in tests/releases/last_release.py")
+            sys.exit(f"{name} has no line {old!r}; correct MOVED_NAMES in tests/releases/last_release.py")
         (directory / name).write_text(text.replace(old, new), encoding="utf-8")
 
 
