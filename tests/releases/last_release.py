@@ -119,8 +119,8 @@ MOVED_NAMES = (
         "standby.clock.octopii_environment.will_restore_again = True\n"
         "    standby.restore(data)\n"
         "    standby.clock.octopii_environment.will_restore_again = False",
-        "from octopii.machine_api.snapshot_options import RESTORE, Restore\n"
-        "    with RESTORE.given(standby.clock.octopii_environment, Restore(will_restore_again=True)):\n"
+        "from octopii.machine_api.snapshot_options import RESTORE, RestoreOptions\n"
+        "    with RESTORE.given(standby.clock.octopii_environment, RestoreOptions(will_restore_again=True)):\n"
         "        standby.restore(data)",
     ),
 )

@@ -182,3 +182,13 @@ def test_changes_in_a_trigger_does_not_show_an_earlier_transaction() -> None:
     for each in (member.restored(), member):
         apply(each, Execute([Statement("INSERT INTO t VALUES (1), (2)")], turn=0))
         assert each.read("SELECT n FROM log").rows == [(0,), (1,), (0,), (1,)]
+
+
+def test_a_statement_takes_its_seed_from_the_rng_of_a_subclass():
+    """The log of such a class has to give the same rows in a replay."""
+
+    class Fixed(SqliteStateMachine):
+        rng = property(lambda _: random.Random(7))
+
+    member = Member("CREATE TABLE t (x)", *["INSERT INTO t VALUES (random())"] * 2, cls=Fixed)
+    assert member.read("SELECT x FROM t").rows == [(6800432246671009602,)] * 2

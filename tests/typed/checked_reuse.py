@@ -3,7 +3,7 @@
 from unittest import mock
 
 from octopii import TypedStateMachine
-from octopii.machine_api.snapshot_options import RESTORE, Restore
+from octopii.machine_api.snapshot_options import RESTORE, RestoreOptions
 from octopii.typed.tracking.nodes import children
 from tests.typed.generated_types import describe
 
@@ -16,7 +16,7 @@ def _records(state_machine):
 
 def load_ahead(standby, data):
     """Restore a snapshot as a standby does before the switch."""
-    with RESTORE.given(standby.clock.octopii_environment, Restore(will_restore_again=True)):
+    with RESTORE.given(standby.clock.octopii_environment, RestoreOptions(will_restore_again=True)):
         standby.restore(data)
     return standby
 

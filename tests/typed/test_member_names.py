@@ -5,7 +5,7 @@ from contextlib import nullcontext
 
 import pytest
 
-from octopii.machine_api.snapshot_options import RESTORE, Restore
+from octopii.machine_api.snapshot_options import RESTORE, RestoreOptions
 from octopii.state_machine import SnapshotChunks, restore_snapshot
 from octopii.testing import migrate_state
 from tests.typed.edits import load
@@ -36,7 +36,9 @@ class App(TypedStateMachine, transactional=False):
 def kept(enum, condition, *, new_enum=None, before_switch=False):
     new = load((new_enum or enum) + NEW.format(condition))()
     data = bytes(SnapshotChunks(load(enum + OLD)().snapshot()))
-    with RESTORE.given(new.clock.octopii_environment, Restore(is_before_switch=before_switch, needs_enum_choice=True)):
+    with RESTORE.given(
+        new.clock.octopii_environment, RestoreOptions(is_before_switch=before_switch, needs_enum_choice=True)
+    ):
         restore_snapshot(new, version=1, data=memoryview(data))
     return new.orders
 

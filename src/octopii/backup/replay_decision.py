@@ -115,7 +115,7 @@ def _decide_after_trial(facts: DirectoryFacts, program: Program) -> Decision:
 
 
 def _decide_without_trial(facts: DirectoryFacts, program: Program) -> Decision:
-    """Go by the code that has last served. That code has applied only the commands of its own program."""
+    """Go by the recorded code, usually the last to serve. It has applied only the commands of its own program."""
     is_last_code = facts.code in (program.code, *program.codes)
     chosen_names = {each for each in facts.programs if each.base and not each.code}
     others = chosen_names - {facts.last_program}

@@ -16,7 +16,7 @@ import math
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 from octopii.environment.effects import CommandEffects
 from octopii.environment.query_run import QueryRun
@@ -74,6 +74,9 @@ class Environment:
     skipped_seconds: Callable[[], float] = float
     """By how much `LocalCluster.advance` has put the date ahead of the wall clock. Nothing else sets this."""
     on_warning: Callable[[str], None] | None = None
+
+    call_options: dict[object, Any] = field(default_factory=dict)
+    """The values that are given for the running call. Only `CallOption` uses this."""
 
     # The ways back to the replica.
     effects: CommandEffects = field(default_factory=CommandEffects)

@@ -1,8 +1,8 @@
 """`CallOption`: an argument for a method of a state machine that cannot take one, such as `restore`.
 
 Users write `snapshot`, `restore`, `next_wakeup` and `use_clock` with fixed signatures, and their wrappers and
-composites call those methods of the state machines inside. So an option cannot be passed down. It waits in a context
-variable instead, which only the calling thread sees, and only until the call returns or raises.
+composites call those methods of the state machines inside. So an option cannot be passed down. It waits in the
+`Environment` instead, until the call returns or raises. There it also reaches a part that is called in a thread pool.
 
     a snapshot            `MAY_CHANGE_CODE` in machine_api/snapshot_options.py
     a restore             `RESTORE` in the same file
@@ -29,26 +29,26 @@ class CallOption(Generic[T]):
 
     def __init__(self, name: str, create_default: Callable[[], T]) -> None:
         self._create_default = create_default
-        self._variable: ContextVar[tuple[Environment, T] | None] = ContextVar(name, default=None)
+        self._innermost: ContextVar[T | None] = ContextVar(name, default=None)
 
     @contextmanager
     def given(self, environment: Environment, value: T) -> Iterator[None]:
         """Give the value to the state machines with this environment, within a `with` block."""
-        token = self._variable.set((environment, value))
+        outer = environment.call_options
+        environment.call_options = outer | {self: value}
+        token = self._innermost.set(value)
         try:
             yield
         finally:
-            self._variable.reset(token)
+            self._innermost.reset(token)
+            environment.call_options = outer
 
     def get(self, environment: Environment) -> T:
         """Return the value for a state machine with this environment."""
-        given = self._variable.get()
-        if given is None:
-            return self._create_default()
-        receiver, value = given
-        return value if receiver is environment else self._create_default()
+        value: T | None = environment.call_options.get(self)
+        return self._create_default() if value is None else value
 
     def get_for_any_clock(self) -> T:
-        """Return the value of the innermost call, for a rule that also holds in a part with a clock of its own."""
-        given = self._variable.get()
-        return self._create_default() if given is None else given[1]
+        """Return the value of this thread's innermost call, for a rule that also holds in a part with its own clock."""
+        value = self._innermost.get()
+        return self._create_default() if value is None else value

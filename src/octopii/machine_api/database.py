@@ -100,7 +100,7 @@ def database_of(state_machine: StateMachine) -> ReplicatedDatabase | None:
     return state_machine._octopii_database() if isinstance(state_machine, HasDatabase) else None
 
 
-def tables_of(state_machine: StateMachine) -> ClassDatabase | None:
+def class_database_of(state_machine: StateMachine) -> ClassDatabase | None:
     """Return the database of a class with tables; None for any other state machine."""
     database = database_of(state_machine)
     return database if isinstance(database, ClassDatabase) else None

@@ -13,7 +13,7 @@ Read it in `snapshot` itself. The function of a frozen snapshot runs later, on a
 
 
 @dataclass(slots=True, eq=False, kw_only=True)
-class Restore:
+class RestoreOptions:
     """The options of one restore, and what it has found. The defaults are those of a restore outside a node."""
 
     # The checks of typed state. They protect the data, so they hold even in a part that has not been given the clock.
@@ -44,4 +44,4 @@ class Restore:
     """Set by a state machine that has found commands in the snapshot, in place of their effect."""
 
 
-RESTORE: Final = CallOption("octopii.restore", Restore)
+RESTORE: Final = CallOption("octopii.restore", RestoreOptions)

@@ -24,7 +24,7 @@ from typing import NamedTuple
 
 import xxhash
 
-from octopii.machine_api.database import tables_of
+from octopii.machine_api.database import class_database_of
 from octopii.program.packages import NOT_INSTALLED, is_installed, package_versions
 from octopii.state_machine import StateMachine, find_parts, unwrap
 from octopii.typed.method import Method
@@ -73,7 +73,7 @@ def _read_code(state_machine: StateMachine) -> _Code:
     schemas = frozenset(
         f"{place}tables:Tables{database.schema_hash()}"
         for place, part in parts
-        if (database := tables_of(part)) is not None
+        if (database := class_database_of(part)) is not None
     )
     with _hashing:
         return _hash_classes(classes, schemas)

@@ -15,6 +15,7 @@ from typing import Any, Final
 import apsw
 import msgspec
 
+from octopii.base.seeds import SQL_SEED_BITS
 from octopii.errors import CommandError
 from octopii.sql import uploads
 from octopii.sql.database_file import DatabaseFile
@@ -45,7 +46,7 @@ from octopii.sql.messages import (
     encode,
 )
 from octopii.sql.uploads import UploadFile
-from octopii.state_machine import Clock, cluster_version_of, environment_of, locks_of, sql_seed
+from octopii.state_machine import Clock, StateMachine, cluster_version_of, environment_of, locks_of
 from octopii.version import SQL_GUARDS_VERSION, SQL_JOBS_VERSION, TRANSACTIONS_VERSION
 
 Outcome = Result | Failure | Committed | Conflict | NeedsTry
@@ -75,7 +76,7 @@ class ClientCommands:
         self._file: Final = file
         self._upload_refusal = upload_refusal
 
-    def prepare(self, message: Command, clock: Clock) -> Callable[[Any, Clock], bytes]:
+    def prepare(self, message: Command, clock: Clock) -> Callable[[Any, StateMachine], bytes]:
         """Prepare the file for a command, and return the method that runs it.
 
         The state machine calls that method itself. One more frame would leave the user's SQL functions less of the
@@ -103,11 +104,12 @@ class ClientCommands:
 
     # --- transactions -------------------------------------------------------------------------------------------------
 
-    def _execute(self, message: Execute, clock: Clock) -> bytes:
+    def _execute(self, message: Execute, owner: StateMachine) -> bytes:
         """Run statements that were not tried. They get their time and their seed here."""
         file = self._file
+        clock = owner.clock
         environment = environment_of(clock)
-        seed = sql_seed(clock)
+        seed = owner.rng.getrandbits(SQL_SEED_BITS)  # a subclass may have replaced `rng`
         transaction = Transaction(clock.now(), seed, message.statements, [], message.foreign_keys, message.turn)
         has_budget = message.has_budget and file.writer.cluster_version >= SQL_GUARDS_VERSION
         if has_budget:
@@ -130,9 +132,10 @@ class ClientCommands:
             file.trial.end()
         return self._reply(transaction, result, counters, clock, releases_turn=has_turn)
 
-    def _commit(self, message: Commit, clock: Clock) -> bytes:
+    def _commit(self, message: Commit, owner: StateMachine) -> bytes:
         """Run a tried transaction again, with the time and the seed of its trial."""
         file = self._file
+        clock = owner.clock
         environment = environment_of(clock)
         with_jobs = message if isinstance(message, CommitJobs) else None
         if with_jobs is not None and not message.transaction.statements and not message.transaction.uploaded_bytes:
@@ -179,10 +182,11 @@ class ClientCommands:
 
     # --- uploads ------------------------------------------------------------------------------------------------------
 
-    def _upload(self, part: Upload, clock: Clock) -> bytes:
+    def _upload(self, part: Upload, owner: StateMachine) -> bytes:
         if self._upload_refusal is not None:
             return encode(self._upload_refusal)
         file = self._file
+        clock = owner.clock
         if not part.offset and file.upload is None:
             if not holds_turn(clock, part.turn):
                 return encode(Busy())

@@ -1,6 +1,6 @@
 """What the checks compare to decide whether two state machines have the same state."""
 
-from octopii.machine_api.database import tables_of
+from octopii.machine_api.database import class_database_of
 from octopii.state_machine import SnapshotChunks, StateMachine, snapshot_advice
 from octopii.typed.parts import routed_parts
 
@@ -11,13 +11,13 @@ def comparable_state(state_machine: StateMachine) -> bytes:
     Where a row lies in the file depends on when that member has restored a snapshot or returned its free pages.
     """
     parts = [part for _, part in routed_parts(state_machine)]
-    if not any(map(tables_of, parts)):
+    if not any(map(class_database_of, parts)):
         return _snapshot(state_machine)
     return b"".join(map(_comparable_part, parts))
 
 
 def _comparable_part(part: StateMachine) -> bytes:
-    if (database := tables_of(part)) is not None:
+    if (database := class_database_of(part)) is not None:
         return database.dump_rows() + _snapshot(database.fields())
     return _snapshot(part)
 

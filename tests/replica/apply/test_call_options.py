@@ -1,5 +1,7 @@
 """The options of a snapshot or a restore reach the parts inside the user's wrappers, and end with the call."""
 
+from concurrent.futures import ThreadPoolExecutor
+
 import pytest
 
 from octopii import StateMachine
@@ -49,6 +51,12 @@ class Lazy(Wrapper):
         yield from self.inner.snapshot()()
 
 
+class Pooled(Wrapper):
+    def snapshot(self):
+        with ThreadPoolExecutor(1) as pool:
+            return pool.submit(self.inner.snapshot).result()
+
+
 class Failing(Wrapper):
     def snapshot(self):
         raise ValueError("not now")
@@ -73,7 +81,7 @@ def has_command(snapshot):
 
 
 @pytest.mark.parametrize("is_routine", [True, False])
-@pytest.mark.parametrize("cls", [Wrapper, Lazy])
+@pytest.mark.parametrize("cls", [Wrapper, Lazy, Pooled])
 def test_only_a_routine_snapshot_stores_commands(cls, is_routine):
     applier = Applier(cls(), timer=float)
     add_command(applier.state_machine)

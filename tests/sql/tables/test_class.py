@@ -10,7 +10,7 @@ import tempfile
 import pytest
 
 from octopii import Replicated, TypedStateMachine, command, migrates, sql
-from octopii.machine_api.database import tables_of
+from octopii.machine_api.database import class_database_of
 from octopii.machine_api.outbox import run_with_outbox
 from octopii.machines import CompositeStateMachine
 from octopii.sql.tables.database import Tables
@@ -295,7 +295,7 @@ def test_dump_of_the_rows_tells_similar_values_apart(one, other):
     for value in (one, other):
         ledger = Ledger()
         ledger.db.execute("INSERT INTO entry (value) VALUES (?)", (value,))
-        dumps.append(tables_of(ledger).dump_rows())
+        dumps.append(class_database_of(ledger).dump_rows())
     assert dumps[0] != dumps[1]
 
 

@@ -22,8 +22,8 @@ What an answer can do depends on the disk of the node that has asked:
     empty               any node              It takes the id that a leader names, and remembers a node with data.
     has data            its own cluster       It learns the member's address. If it was removed, it stops serving,
                                               and takes the new id that the leader names.
-    has data            another cluster,      None: only its own cluster can remove or renumber a node with data.
-                        or an empty node
+    has data            another cluster,      It is only recorded, because only its own cluster can remove or renumber
+                        or an empty node      a node with data.
 """
 
 import math
