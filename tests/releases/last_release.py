@@ -102,7 +102,12 @@ MOVED_NAMES = (
         for name in names.split()
     ),
     ("tests/django/test_project.py", "sql.state_machine.DJANGO", "sql.database_file.DJANGO"),
-    ("tests/sql/test_flags.py", "sql.state_machine.cluster_version_of", "sql.client_commands.cluster_version_of"),
+    (
+        "tests/sql/test_flags.py",
+        'patch.setattr("octopii.sql.state_machine.cluster_version_of", lambda _: 5)',
+        "for node in cluster.nodes.values():\n"
+        '                patch.setattr(node._thread.state_machine.clock.octopii_environment, "cluster_version", 5)',
+    ),
     ("tests/sql/test_reads.py", 'sql.SqliteStateMachine, "_holds_turn"', '"octopii.sql.client_queries.holds_turn"'),
     ("tests/sql/test_budget.py", "environment.replay_advice", "environment.effects.replay_advice"),
     ("tests/typed/test_canonical.py", "environment.jobs", "environment.effects.jobs"),
