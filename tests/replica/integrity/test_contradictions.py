@@ -222,7 +222,7 @@ def test_leader_that_serves_alone_retries_a_failed_snapshot(monkeypatch):
     """No counter would ask for another."""
     cluster = started(100, 90, 90)
     with monkeypatch.context() as patch:
-        patch.setattr(cluster.leader.applier.snapshots, "capture", lambda: SnapshotFailed("the disk is full"))
+        patch.setattr(cluster.leader.applier.snapshots, "capture", lambda **_: SnapshotFailed("the disk is full"))
         buy(cluster)
         cluster.world.run_until(lambda: cluster.leader.replica.statistics.snapshots.failed)
     cluster.world.run(3.0)

@@ -23,20 +23,26 @@ class Turn:
         pass
 
 
+def _effects(member):
+    """Up to release 1.8, they were called `writes`."""
+    environment = member.environment
+    return environment.effects if hasattr(environment, "effects") else environment.writes
+
+
 def create_member(turn=None, cluster_version=CLUSTER_VERSION):
     """Return a member with an empty database."""
     member = Member()
     member.state_machine.use_clock(ManualClock(FUTURE))
     member.environment.cluster_version = cluster_version
     member.environment.locks = turn
-    member.environment.effects.sums = {}
+    _effects(member).sums = {}
     return member
 
 
 def apply(member, command):
     """Return what members compare: the result of a command, and the hash of all rows that were changed so far."""
     member.state_machine.clock.next_entry()
-    return member.state_machine.apply(command), member.environment.effects.changed_rows
+    return member.state_machine.apply(command), _effects(member).changed_rows
 
 
 def replay(log, cluster_version):
