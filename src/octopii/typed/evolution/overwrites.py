@@ -27,7 +27,7 @@ def report_overwrites(where: str, owner: type, codec: Codec, stored: msgspec.Raw
     """Compare a block of a snapshot with what it was decoded to. `where` names the field, and `owner` is its class.
 
     Raises `ValueError` for a `Replicated` class unless the snapshot is of the same code, and for any transactional
-    class in a strict deploy; `Restore` defines both. Otherwise it warns.
+    class in a strict deploy; `RestoreOptions` defines both. Otherwise it warns.
     """
     restore = RESTORE.get_for_any_clock()
     is_strict = has_replicated_base(owner) or (is_declared(owner) and restore.is_strict_deploy)
