@@ -10,6 +10,7 @@ Users need nothing of this package.
     the effects of commands, besides results        effects.py                     the clock; the replica takes them
     what queries get and report                     query_run.py                   one work item of queries
     the options of a snapshot, restore or wake-up   call_options.py                that call
+    the script of a schema that is running          scripts.py                     the clock
 """
 
 import math
@@ -20,6 +21,7 @@ from typing import Any, Final, Protocol
 
 from octopii.environment.effects import CommandEffects
 from octopii.environment.query_run import QueryRun
+from octopii.environment.scripts import ScriptWatch
 from octopii.version import CLUSTER_VERSION
 
 __all__ = ["APPLYING", "MAX_WAKEUP_SECONDS", "Environment", "ReplicatedLocks"]
@@ -82,6 +84,7 @@ class Environment:
     effects: CommandEffects = field(default_factory=CommandEffects)
     query_run: QueryRun | None = None
     """None unless a replica is running queries."""
+    scripts: ScriptWatch = field(default_factory=ScriptWatch)
 
     def warn(self, text: str) -> None:
         """Let the node log a warning, each text once. Does nothing outside a cluster."""

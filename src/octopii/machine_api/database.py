@@ -78,6 +78,14 @@ class ClassDatabase(ReplicatedDatabase):
         """Return a hash of the rows that the scripts have changed, under a key that members compare like a field."""
 
     @abstractmethod
+    def followed_version(self) -> int:
+        """Return the `snapshot_version` that `rows` has in a program whose statements can be repeated here; or 0."""
+
+    @abstractmethod
+    def run_due_scripts(self) -> None:
+        """Run the scripts that a restore has left for the end of a pre-copy. Raises `ValueError`."""
+
+    @abstractmethod
     def repeat_transaction(self, transaction: bytes) -> None:
         """Run the statements that a command has committed in another program, as a pre-copy has recorded them."""
 

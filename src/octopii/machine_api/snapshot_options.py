@@ -1,15 +1,27 @@
 """What a node tells the state machines of this package about one snapshot, or one restore."""
 
-from dataclasses import dataclass
+import enum
+from dataclasses import dataclass, field
 from typing import Final
 
 from octopii.environment.call_options import CallOption
+from octopii.environment.scripts import ScriptRun
 
 MAY_CHANGE_CODE: Final = CallOption("octopii.may_change_code", bool)
 """Whether other code may restore the snapshot that is being taken, as after a deploy.
 
 Read it in `snapshot` itself. The function of a frozen snapshot runs later, on another thread, and does not get it.
 """
+
+
+class NewScripts(enum.Enum):
+    """Which of the scripts that its snapshot lacks a class with tables runs. The others are then *due*."""
+
+    ALL = enum.auto()
+    AHEAD = enum.auto()
+    """Only those that take long and change no row, because the class is going to follow a pre-copy."""
+    NONE = enum.auto()
+    """For the replay of a pre-copy. Nobody waits for that, and it could not fall back on a later snapshot."""
 
 
 @dataclass(slots=True, eq=False, kw_only=True)
@@ -39,9 +51,13 @@ class RestoreOptions:
     """Whether a typed class should prepare to reuse the records of this snapshot."""
     skips_stored_commands: bool = False
     """Whether the snapshot is of another program, so that commands in it must not run."""
+    new_scripts: NewScripts = NewScripts.ALL
 
     has_stored_commands: bool = False
     """Set by a state machine that has found commands in the snapshot, in place of their effect."""
+    has_due_scripts: bool = False
+    """Set by a class with tables that has left scripts for `ClassDatabase.run_due_scripts`."""
+    script_runs: list[ScriptRun] = field(default_factory=list)
 
 
 RESTORE: Final = CallOption("octopii.restore", RestoreOptions)

@@ -6,7 +6,7 @@ from octopii import migrates, sql
 from octopii.client.core.protocol import unwrap_result
 from octopii.machines import CompositeStateMachine, KvStateMachine
 from octopii.testing.scratch import TemporaryDirectories
-from tests.replica.deploy.precopies import Rollout
+from tests.replica.deploy.precopies import MOMENTS, Rollout
 from tests.sql.tables.deliveries import Deliveries, check_contents, check_jobs, contents_of
 from tests.sql.tables.depot import TABLES, Depot
 
@@ -84,3 +84,17 @@ class DepotRollout(Rollout):
     def releases(self):
         """Return the releases that have stored parcels."""
         return {release for _, _, release, _, _ in self.contents(1).parcels.values()}
+
+
+def lose_power_after_a_precopy(monkeypatch, rollout):
+    """The next program has applied commands by then, but has no snapshot of its own."""
+    rollout.begin()
+    assert rollout.run(3.0, MOMENTS["hold"])
+    monkeypatch.setattr("octopii.replica.snapshot.snapshotter.Snapshotter.tick", lambda _: None)
+    rollout.switch()
+    rollout.run(0.3)
+    assert rollout.has_copied
+    rollout.cluster.wait(*rollout.orders)
+    rollout.wait_for_stocktaking()
+    for node in rollout.nodes.values():
+        node.crash()

@@ -5,6 +5,7 @@ import random
 import shutil
 import tempfile
 import weakref
+from contextlib import closing
 from dataclasses import dataclass
 from functools import cache, cached_property
 
@@ -12,9 +13,12 @@ import msgspec
 from msgspec.structs import replace
 
 from octopii import CommandError, StateMachine, command, migrates, query, sql, task
+from octopii.backup.directory_history import DirectoryHistory
 from octopii.machines import CompositeStateMachine
+from octopii.replica.apply.applier import Applier
 from octopii.replica.deploy import phases, switch
 from octopii.sql.messages import Execute, Read, Statement, encode
+from octopii.walrus.inspect import ReadOnlyLog
 from tests.replica.deploy.rollouts import Shop, shop, start, states
 from tests.replica.deploys import halted, outcome, result, running
 
@@ -236,6 +240,21 @@ def deployed(rollout):
     rollout.run(0.1)
     rollout.finish()
     return rollout
+
+
+def export(rollout, node_id, factory, code="b", until=None, *, accepts_replay=False, skip_entries=frozenset()):
+    node = rollout.nodes[node_id]
+    described = replace(node.replica.directory.program, code=code)
+    applier = Applier(factory(), timer=float, skip_entries=skip_entries)
+    with closing(ReadOnlyLog(f"/node-{node_id}", vfs=node.vfs)) as log:
+        history = DirectoryHistory(log, f"/node-{node_id}", vfs=node.vfs)
+        history.accepts_replay = accepts_replay
+        history.check_replay(described, lambda: Applier(factory(), timer=float), until)
+        if until is None:
+            history.load_newest(applier, described)
+        else:
+            history.load(applier, until, lambda *_: None)
+    return applier
 
 
 def rows_of(reply):

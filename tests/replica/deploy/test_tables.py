@@ -8,8 +8,8 @@ import pytest
 from octopii import CommandError, Replicated, TypedStateMachine, command, query, sql
 from octopii.testing.scratch import TemporaryDirectories
 from octopii.wire.requests import PauseRequest
-from tests.replica.deploy.depots import DepotRollout, depot
-from tests.replica.deploy.precopies import MOMENTS, Rollout, deployed, prolong_catching_up
+from tests.replica.deploy.depots import DepotRollout, depot, lose_power_after_a_precopy
+from tests.replica.deploy.precopies import Rollout, deployed, prolong_catching_up
 from tests.replica.deploy.rollouts import active, states
 from tests.replica.deploys import add_learner, deploy, halted, result, running, take_snapshots
 from tests.sql.tables.deliveries import check_contents, contents_of
@@ -42,20 +42,6 @@ def test_precopy_carries_fields_rows_and_jobs(case, caplog):
     assert rollout.has_copied
     assert "gives up" not in caplog.text
     assert rollout.releases() == {0, 1}
-
-
-def lose_power_after_a_precopy(monkeypatch, rollout):
-    """The next program has applied commands by then, but has no snapshot of its own."""
-    rollout.begin()
-    assert rollout.run(3.0, MOMENTS["hold"])
-    monkeypatch.setattr("octopii.replica.snapshot.snapshotter.Snapshotter.tick", lambda _: None)
-    rollout.switch()
-    rollout.run(0.3)
-    assert rollout.has_copied
-    rollout.cluster.wait(*rollout.orders)
-    rollout.wait_for_stocktaking()
-    for node in rollout.nodes.values():
-        node.crash()
 
 
 @pytest.mark.parametrize("is_part", [False, True])

@@ -11,6 +11,7 @@ A loaded state is of no use once an active leader has applied a later command: a
 The standby frees such a state before it reports `has_loaded`, because commands would otherwise wait for that.
 """
 
+from octopii.environment.scripts import ScriptRun
 from octopii.replica.apply.work import DropWork, RestoreResult, SnapshotManifest
 from octopii.replica.cluster.catch_up import CatchUp
 from octopii.replica.core.group import Core
@@ -46,6 +47,8 @@ class SnapshotFetcher:
         """This attribute and the next two are those of `DeployStatus`."""
         self.rest_bytes: int = 0
         self.failed_precopy: int = 0
+        self.script_runs: tuple[ScriptRun, ...] = ()
+        """The new scripts of this program, as the last load that has run all of them has timed them."""
 
     def accepts_snapshot(self, index: int) -> bool:
         """Whether a snapshot is useful although the log covers it."""
@@ -60,6 +63,7 @@ class SnapshotFetcher:
         manifest = result.manifest
         self.rest_bytes = manifest.size if result.rest_bytes is None else result.rest_bytes
         self.ahead_bytes = manifest.size - self.rest_bytes
+        self.script_runs = result.script_runs or self.script_runs
         self._is_recent = self._is_recent or manifest is not self._own
         self.has_loaded = self.has_loaded and self._fallback.skipped is None
         self._needed = 0

@@ -6,6 +6,7 @@
     parameters     the values that a statement takes
     database       the half with the tables, which also serves SQL clients
     schema         the scripts that create and change the tables
+    ahead          the new scripts that a standby runs while the old program serves
     transaction    the rows that one command changes
     writes         an open transaction, of a command or of a script
 

@@ -376,6 +376,12 @@ class _TablesDatabase(ClassDatabase):
     def script_hashes(self) -> Mapping[str, int]:
         return self._access.tables.script_hashes()
 
+    def followed_version(self) -> int:
+        return self._access.tables.followed_version
+
+    def run_due_scripts(self) -> None:
+        self._access.tables.run_due_scripts()
+
     def repeat_transaction(self, transaction: bytes) -> None:
         self._access.tables.repeat_transaction(transaction)
 

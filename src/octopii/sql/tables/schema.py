@@ -1,8 +1,8 @@
 """Runs the scripts of a class's `schema`: each once, wholly, and alike on all members.
 
 The table `octopii_schema` has the number and the text of each script that has run. The others run when a snapshot is
-restored, or when a new cluster first uses its database. So a script has no place in the log, and members run it at
-different times. That is why it may use neither the date nor random numbers.
+restored, when a pre-copy ends, or when a new cluster first uses its database. So a script has no place in the log, and
+members run it at different times. That is why it may use neither the date nor random numbers.
 
 For the same reason, no digest of commands covers the rows that a script changes. They differ if members restart with a
 new script one by one, with neither a switch nor a pause. So the table also keeps a hash of these rows, which the
@@ -47,28 +47,39 @@ class _ScriptError(Exception):
     """A script cannot run. The text says why."""
 
 
-def apply_schema(database: Database, owner: str, schema: Sequence[str]) -> int:
-    """Run the scripts that the database of the class `owner` lacks. Raises `ValueError`, and `OSError` for a fault.
-
-    Return a hash of the rows that all scripts have changed, now or earlier.
-    """
+def count_applied(database: Database, owner: str, schema: Sequence[str]) -> int:
+    """Return how many scripts of the class `owner` have run on a database. Raises `ValueError` if they were others."""
     writes = OpenWrites(database, time=0.0, seed=0)
     _run(writes, _CREATE_SCRIPTS)
     applied = [str(script) for (script,) in _run(writes, _READ_SCRIPTS)]
     _commit(database)
     _require_unchanged(owner, schema, applied)
-    for number in range(len(applied), len(schema)):
-        try:
-            _run_script(database, number, schema[number])
-        except _ScriptError as error:
-            raise ValueError(f"{owner}.schema[{number}] fails: {error}") from None
-    return _sum_of_hashes(database)
+    return len(applied)
 
 
-def _sum_of_hashes(database: Database) -> int:
-    rows = _run(OpenWrites(database, time=0.0, seed=0), _READ_HASHES)
+def script_name(owner: str, number: int) -> str:
+    """Return what messages call a script."""
+    return f"{owner}.schema[{number}]"
+
+
+def run_script(database: Database, owner: str, number: int, script: str) -> None:
+    """Run and record the next script. Raises `ValueError`, and `OSError` for a fault."""
+    try:
+        _run_script(database, number, script)
+    except _ScriptError as error:
+        raise ValueError(f"{script_name(owner, number)} fails: {error}") from None
+
+
+def hash_of_scripts(database: Database) -> int:
+    """Return a hash of the rows that all scripts so far have changed."""
+    return sum(value for (value,) in read_rows(database, _READ_HASHES) if isinstance(value, int))
+
+
+def read_rows(database: Database, sql: str) -> list[Row]:
+    """Run a query of our own, between two scripts."""
+    rows = _run(OpenWrites(database, time=0.0, seed=0), sql)
     database.roll_back()
-    return sum(value for (value,) in rows if isinstance(value, int))
+    return rows
 
 
 def _require_unchanged(owner: str, schema: Sequence[str], applied: list[str]) -> None:
@@ -76,7 +87,7 @@ def _require_unchanged(owner: str, schema: Sequence[str], applied: list[str]) ->
     for number, script in enumerate(applied):
         if number == len(schema) or list(tokens(script)) != list(tokens(schema[number])):
             raise ValueError(
-                f"{owner}.schema[{number}] is missing, or is not the script that has run on this database; if this "
+                f"{script_name(owner, number)} is missing, or is not the script that has run on this database; if this "
                 "program is older than the data, start the later one; otherwise put the script back, and append the "
                 f"change as a new one (in development, octopii dev --reset begins anew): {script!r:.300}"
             )
