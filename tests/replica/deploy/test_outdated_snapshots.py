@@ -3,8 +3,11 @@
 import pytest
 
 from octopii import command, migrates
+from octopii.replica.apply.work import RestoreWork
 from octopii.replica.deploy import fallback
+from octopii.replica.snapshot import progress
 from octopii.wire.requests import Consistency, Query, QueryReply
+from tests.replica.clusters import Node
 from tests.replica.deploy.rollouts import PROGRAMS, is_ready, listed, order, restart, roll, start, started, states
 from tests.replica.deploys import add_learner, halted, result, running, take_snapshots, warnings
 
@@ -94,6 +97,23 @@ def test_a_node_that_lags_gets_past_an_outdated_snapshot_of_the_leader_too():
     assert cluster.nodes[3].replica.statistics.snapshots.installed
     assert restart(cluster, 2, "b", Second)
     assert listed(cluster, 3) == ["a50", *["a1"] * 5]
+
+
+@pytest.mark.slow
+def test_a_long_trial_is_not_taken_for_a_snapshot_that_hangs(monkeypatch):
+    """A new script may take minutes, and the leader learns only afterwards that the transfer has ended."""
+
+    def delay(node):
+        work = node.replica.core.pipeline.running
+        return 10.0 if isinstance(work, RestoreWork) and work.is_trial else 0.0
+
+    monkeypatch.setattr(progress, "HANGING_SECONDS", 2.0)
+    cluster = with_unlucky_order()
+    result(cluster, First.cancel.encode("a13"))
+    monkeypatch.setattr(Node, "slow_apply", property(delay, lambda *_: None), raising=False)
+    assert not restart(cluster, 3, "b", Second)
+    assert warnings(cluster, "transfer", "deploy") == []
+    cluster.world.run_until(lambda: is_ready(cluster, 3))
 
 
 def has_first_format(node):

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from octopii.replica.apply.work import LocalFailure, RestoreResult, SnapshotManifest
 from octopii.replica.cluster.catch_up import CatchUp
 from octopii.replica.core.group import Core
-from octopii.replica.snapshot.snapshot_transfer import SnapshotReceiver
+from octopii.replica.snapshot.snapshot_transfer import OutgoingSnapshot, SnapshotReceiver
 from octopii.wire.peer_messages import DeployStatus
 
 SOURCE_ELECTIONS = 10
@@ -21,6 +21,14 @@ SOURCE_ELECTIONS = 10
 
 SNAPSHOT_SECONDS = 600.0
 """Seconds that such a leader may take until it sends a snapshot. It has to write the whole state first."""
+
+
+def may_be_on_trial(transfer: OutgoingSnapshot, receiver: DeployStatus) -> bool:
+    """Whether a standby has all of a snapshot, and may be loading it on trial. Only after that does the transfer end.
+
+    A new script can make that take minutes. If the load hangs, the standby says so itself.
+    """
+    return 0 < transfer.confirmed == transfer.manifest.size and receiver.is_standby and not receiver.has_loaded
 
 
 class StateFallback:
