@@ -12,7 +12,7 @@ from octopii.version import PRECOPIED_SCRIPTS_VERSION
 from tests.replica.deploy.depots import DepotRollout, depot, lose_power_after_a_precopy
 from tests.replica.deploy.precopies import MOMENTS, deployed, export, prolong_catching_up
 from tests.replica.deploy.rollouts import active, states
-from tests.replica.deploys import halted, result
+from tests.replica.deploys import add_learner, halted, result
 from tests.sql.tables.deliveries import contents_of
 from tests.sql.tables.depot import NEW_COLUMN, TABLES, Depot
 from tests.support.sampling import sample
@@ -198,6 +198,18 @@ def test_standby_that_restarts_follows_again(kills):
     rollout.start(3, "b")
     rollout.switch()
     assert rollout.has_copied
+    rollout.finish()
+    check_weights(rollout)
+
+
+@pytest.mark.parametrize("moment", ["loading", "catching up"])
+def test_member_that_joins_during_the_precopy_runs_each_script_once(moment):
+    """It begins with a snapshot from within that pre-copy."""
+    rollout = rollout_of("both", settings={"log_keep_entries": 2})
+    rollout.begin()
+    assert rollout.run(3.0, MOMENTS[moment])
+    add_learner(rollout.cluster, 4, rollout.programs["b"], "b")
+    rollout.switch()
     rollout.finish()
     check_weights(rollout)
 
