@@ -1,7 +1,7 @@
 """The orders of `bench.orders` in fields and in tables: the memory of a node, and the longest wait in a deploy.
 
-`ORDERS=10000000 make bench ARGS=table_orders` measures only the class with tables, at that size. It then also deploys a
-script that builds an index, and watches the data directories.
+`ORDERS=10000000 make bench ARGS=table_orders` measures only the class with tables, at that size. It then also runs a
+search beside the commands, deploys three new scripts, and watches the data directories.
 """
 
 import contextlib
@@ -13,18 +13,23 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
-from bench import deploy, measure, orders
-from bench.large_state import Stock
+from bench import deploy, large_state, measure, orders
 from bench.measure import Effort, Row
-from octopii import sql
+from octopii import BlockingClient, query, sql
 
 COMPARED_ORDERS = 500_000
 
 _FIELDS_STEP = 1000  # orders that one command stores
 _TABLES_STEP = 10_000
 _DISK_POLL_SECONDS = 0.2
-_FIRST_RELEASE_WITH_INDEX = 3  # the second release changes only code
-_INDEX = "CREATE INDEX orders_by_status ON orders (status, total_cents)"
+_SEARCHES = 5
+_RELEASES_WITHOUT_SCRIPT = 2  # the second release changes only code
+_SCRIPTS = {
+    "a column": "ALTER TABLE orders ADD coupon TEXT",
+    "an index": "CREATE INDEX orders_by_status ON orders (status, total_cents)",
+    "a column with an index": "ALTER TABLE orders ADD shop INTEGER; CREATE INDEX orders_by_shop ON orders (shop)",
+}
+"""Each later release adds one of these."""
 
 # The methods that `bench.deploy` calls have the same names and parameters as there.
 _RELEASE = '''
@@ -61,7 +66,21 @@ class Stock(sql.ReplicatedWithTables):
     @query
     def count(self, number: int) -> int:
         return self.db.execute("SELECT cents FROM orders WHERE id = ?", (number,)).fetchone()[0]
+
+    @query(concurrent=True)
+    def search(self, text: str) -> int:
+        return self.db.execute("SELECT count(*) FROM orders WHERE instr(customer || placed, ?)", (text,)).fetchone()[0]
 '''
+
+
+class Stock(large_state.Stock):
+    """What a client has to know of the class."""
+
+    @query
+    def search(self, text: str) -> int:
+        """Return how many orders have a text."""
+        raise NotImplementedError
+
 
 Figures = dict[tuple[str, str], float]
 """The values by what was measured, and its unit."""
@@ -91,7 +110,8 @@ def rows(effort: Effort) -> Iterator[Row]:
 
 
 def _source(release: int) -> str:
-    return _RELEASE.format(release=release, later_scripts=[_INDEX] if release >= _FIRST_RELEASE_WITH_INDEX else [])
+    scripts = list(_SCRIPTS.values())[: max(0, release - _RELEASES_WITHOUT_SCRIPT)]
+    return _RELEASE.format(release=release, later_scripts=scripts)
 
 
 def _measure_class(source: Callable[[int], str], size: int, step: int) -> Figures:
@@ -106,17 +126,25 @@ def _measure_limits(size: int) -> Figures:
         peak_disk_bytes = pool.submit(_watch_disks, cluster, is_over)
         try:
             _fill(cluster, size, _TABLES_STEP)
-            database_bytes = _database_bytes(cluster)
-            figures = _deploy_code(cluster, size)
-            wait, failed, _ = deploy.roll_under_load(cluster, size, 0, lambda: None)
+            figures = {("the database before the scripts", "GB"): _database_bytes(cluster) / 1e9}
+            wait, failed = deploy.write_during(partial(_search, cluster), cluster, size, 0)
+            figures |= {("longest wait beside a search", "s"): wait, ("failed calls beside it", "calls"): failed}
+            figures |= _deploy_code(cluster, size)
+            for what in _SCRIPTS:
+                wait, failed, _ = deploy.roll_under_load(cluster, size, 0, lambda: None)
+                figures[f"longest wait in a deploy that adds {what}", "s"] = wait
+                figures[f"failed calls in a deploy that adds {what}", "calls"] = failed
         finally:
             is_over.set()
-        return figures | {
-            ("longest wait for a script that builds an index", "s"): wait,
-            ("failed calls in the deploy of that script", "calls"): failed,
-            ("the database before that script", "GB"): database_bytes / 1e9,
-            ("peak of a data directory", "times the database"): peak_disk_bytes.result() / database_bytes,
-        }
+        peak = peak_disk_bytes.result() / _database_bytes(cluster)
+        return figures | {("peak of a data directory", "times the last database"): peak}
+
+
+def _search(cluster: deploy.Cluster) -> None:
+    """Read all orders, on whichever node leads."""
+    with BlockingClient(list(cluster.addresses.values()), timeout=deploy.TIMEOUT_SECONDS) as client:
+        for _ in range(_SEARCHES):
+            assert client.call(Stock.search, "customer 1") > 0
 
 
 @contextlib.contextmanager
