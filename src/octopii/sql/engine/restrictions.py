@@ -11,10 +11,11 @@ import apsw
 
 from octopii.sql.engine.connection_state import AUTOMERGE_ROW_ID, ConnectionState
 from octopii.sql.engine.ranking import bm25
+from octopii.sql.engine.search_limit import SearchLimit, may_rank
 from octopii.sql.flags import FLAGS, QUERY_ONLY
 from octopii.sql.messages import Parameters, Value
 from octopii.sql.tokens import first_word, tokens
-from octopii.version import FEWER_RESTRICTIONS_VERSION, PRAGMAS_VERSION
+from octopii.version import FEWER_RESTRICTIONS_VERSION, PRAGMAS_VERSION, SEARCH_LIMIT_VERSION
 
 MAX_ROW_ID: Final = 2**63 - 1
 
@@ -74,6 +75,7 @@ class Restrictions:
         self._is_replicated = is_replicated
         self._has_functions = False
         self._state: ConnectionState | None = None
+        self._search_limit: SearchLimit | None = None
         self._sql = ""
         self._cluster_version = 1
         self.reason: str = ""
@@ -105,6 +107,10 @@ class Restrictions:
             names |= _INEXACT_FUNCTIONS - {"bm25"}
             connection.register_fts5_function("bm25", self._rank)
             connection.set_update_hook(self._on_row)
+            self._search_limit = SearchLimit(connection, "bm25")  # a new name would change `pragma_function_list`
+        else:
+            self._search_limit = SearchLimit(connection, "octopii_search_limit")
+            connection.register_fts5_function("octopii_search_limit", self._search_limit.is_decided)
         for name in () if has_functions else names:
             connection.create_scalar_function(
                 name, partial(self._refuse_call, name), deterministic=True, flags=apsw.SQLITE_INNOCUOUS
@@ -112,7 +118,7 @@ class Restrictions:
         connection.authorizer = self._authorize
 
     def begin(self, sql: str, word: str, parameters: Parameters, cluster_version: int) -> None:
-        """Begin a statement, whose first word is `word`. Raises `apsw.AuthError` if its text is refused."""
+        """Begin a statement, whose first word is `word`. Raises an `apsw.Error` if it is refused."""
         self._sql = sql
         self._cluster_version = cluster_version
         self.reason = ""
@@ -120,8 +126,25 @@ class Restrictions:
         if word == "vacuum":
             self._refuse("VACUUM is refused: SQLite uses free pages again, and a backup can be compacted")
         only_modifiers = cluster_version >= FEWER_RESTRICTIONS_VERSION
-        if _may_use_dates(sql) and _uses_local_time(sql, parameters, only_modifiers=only_modifiers):
+        lower = sql.lower()
+        if _may_use_dates(lower) and _uses_local_time(sql, parameters, only_modifiers=only_modifiers):
             self._refuse("the modifiers 'localtime' and 'utc' are refused: use UTC, and convert it in your program")
+        if may_rank(lower) and word != "explain":
+            self._check_search(sql, parameters)
+
+    def _check_search(self, sql: str, parameters: Parameters) -> None:
+        assert self._search_limit is not None
+        if self._is_replicated and self._cluster_version < SEARCH_LIMIT_VERSION:
+            return
+        # The check may be the first to open an index on this connection, and those steps must not decide a result.
+        was_lifted = self.is_lifted
+        self.is_lifted = was_lifted or self._is_replicated
+        try:
+            self.reason = self._search_limit.check(sql, parameters)
+        finally:
+            self.is_lifted = was_lifted
+        if self.reason:
+            raise apsw.exception_for(apsw.SQLITE_ERROR)
 
     def check_prepared(self, cursor: apsw.Cursor) -> None:
         """Raise an `apsw.Error` if the prepared statement may not run."""
@@ -139,6 +162,9 @@ class Restrictions:
         self._refuse(self._check_function(name))
 
     def _rank(self, api: apsw.FTS5ExtensionApi, *weights: Value) -> float:
+        assert self._search_limit is not None
+        if self._search_limit.is_checking:
+            return self._search_limit.is_decided(api)
         if self.as_in_1_0:
             self._refuse_call("bm25")
         return bm25(api, *weights)
@@ -249,9 +275,8 @@ def _only_in_autocommit(what: str) -> str:
     return f"{what} is refused in a transaction, because members may differ in it: read it in autocommit mode"
 
 
-def _may_use_dates(sql: str) -> bool:
+def _may_use_dates(lower: str) -> bool:
     """Whether the name of a date function may be in a statement. A regular expression takes seconds for a long one."""
-    lower = sql.lower()
     return (
         "time" in lower or "julianday" in lower or "unixepoch" in lower or lower.count("date") > lower.count("update")
     )
