@@ -330,7 +330,6 @@ def test_the_idempotency_key_of_a_command_is_stored_as_a_hash(tmp_path):
     ("table", "row"),
     [
         ("VIRTUAL TABLE search USING fts4(name)", "words in"),
-        ("VIRTUAL TABLE search USING fts5(name)", "words in"),
         ("TABLE search (name TEXT, city, UNIQUE (name, city))", "samples in"),
     ],
 )

@@ -89,7 +89,8 @@ TESTED_BY = {
     | dict.fromkeys(("is_vip", "club:Club"), "test_an_old_backup_is_restored_once_its_migration_has_defaults"),
     "docs/data.md": {"import csv": "test_an_interrupted_import_can_be_repeated"}
     | dict.fromkeys(("octopii history", "--until", "Shop.correct"), "test_a_wrong_value_is_traced_and_corrected")
-    | dict.fromkeys(("Shop.erase", "filler", "octopii compact", "rm -r"), "test_a_customer_is_erased_under_writes"),
+    | dict.fromkeys(("Shop.erase", "filler", "octopii compact", "rm -r"), "test_a_customer_is_erased_under_writes")
+    | {"CREATE VIRTUAL": "test_a_new_index_keeps_no_deleted_word", "def purge": "test_an_existing_index_is_purged"},
     "docs/coordination.md": {
         "holders     waiters": "test_the_page_on_coordination",
         "def lifespan": "test_the_parts_of_web_applications_work",
