@@ -3,10 +3,14 @@
 import csv
 import io
 import json
+import random
 
 import pytest
+from rich.console import Console
+from rich.table import Column, Table
 
 from octopii.cli.sql import rows
+from octopii.cli.sql.table import format_table
 from octopii.errors import ConfigError
 from tests.cli.screen import Screen, on_terminal
 from tests.cli.sql.databases import TEXTS, Shell
@@ -76,3 +80,23 @@ def test_an_encoding_that_lacks_a_character_is_an_error() -> None:
     """The error names the remedy."""
     with pytest.raises(ConfigError, match="PYTHONIOENCODING"):
         printed("list", ["x"], ("é",), screen=io.TextIOWrapper(io.BytesIO(), "ascii"))
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "latin-1"])
+@pytest.mark.parametrize("width", [37, 60, 200])
+def test_a_table_looks_as_if_rich_had_drawn_each_row(encoding: str, width: int) -> None:
+    """That holds for wide characters, several lines and folded cells, and for a frame in ASCII."""
+    rng = random.Random(width)
+    pieces = ["x", "word ", " ", "\n", "|", "│", "漢字", "e\u0301", "👍", "y" * 30]
+    console = Console(file=io.TextIOWrapper(io.BytesIO(), encoding), width=width, force_terminal=True, soft_wrap=True)
+    for count in [0, *[3] * 8]:
+        columns = range(rng.randint(1, 4))
+        headings, *cells = (
+            ["".join(rng.choices(pieces, k=rng.choice([0, 1, 2, 12]))) for _ in columns] for _ in range(1 + count)
+        )
+        table = Table(*(Column(heading, overflow="fold") for heading in headings))
+        for row in cells:
+            table.add_row(*row)
+        with console.capture() as expected:
+            console.print(table)
+        assert format_table(console, headings, cells) == expected.get()

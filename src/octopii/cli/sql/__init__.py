@@ -3,6 +3,7 @@
 command          the options and exit codes; the only module that loads without `octopii[sql]`
 shell            dot commands, and the prompt
 rows             prints results as a table, a list, CSV or JSON
+table            lays out such a table
 script           decodes a script, and splits it into statements and dot commands
 runner           sends the statements of a script in few calls, and names the line of an error
 foreign_dumps    translates what dumps write into SQLite's own tables, which a cluster refuses

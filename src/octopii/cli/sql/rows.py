@@ -9,9 +9,8 @@ from functools import partial
 from itertools import islice
 from typing import Final
 
-from rich.table import Table
-
 from octopii.cli.common import table_console
+from octopii.cli.sql.table import format_table
 from octopii.cli.terminal import escape_controls, print_json_text, print_text
 from octopii.errors import ConfigError
 from octopii.sql.messages import Row, Value
@@ -20,6 +19,8 @@ TABLE_ROWS = 1000
 """Rows of one table. A longer result is several tables, because each is measured in memory."""
 
 _MIN_COLUMN_CELLS = 9  # with its border; rich would leave out columns for which the terminal has no room
+
+_encode_json: Final = json.JSONEncoder(ensure_ascii=False).encode
 
 _BLOB_LITERAL: Final = re.compile(r"X'[0-9A-F]*'")
 _NEEDS_QUOTES: Final = re.compile(r'[",\r\n]')
@@ -55,20 +56,17 @@ def _print_list(_names: list[str], rows: Iterator[Row]) -> None:
 def _print_table(names: list[str], rows: Iterator[Row]) -> None:
     console = table_console()
     console.width = max(console.width, _MIN_COLUMN_CELLS * len(names) + 1)
+    headings = list(map(_cell, names))
     some = list(islice(rows, TABLE_ROWS))
     while True:
-        table = Table()
-        for name in names:
-            table.add_column(_cell(name), overflow="fold")
-        for row in some:
-            table.add_row(*map(_cell, row))
-        console.print(table)
+        sys.stdout.write(format_table(console, headings, [list(map(_cell, row)) for row in some]))
         if not (some := list(islice(rows, TABLE_ROWS))):
             return
 
 
 def _cell(value: Value) -> str:
-    return escape_controls(_text(value)).replace("\t", r"\t")
+    text = _text(value)
+    return text if text.isprintable() else escape_controls(text).replace("\t", r"\t")
 
 
 def _print_csv(field: Callable[[Value], str], names: list[str], rows: Iterator[Row]) -> None:
@@ -123,7 +121,9 @@ def _distinct(names: list[str]) -> Iterator[str]:
 def _json_value(value: Value) -> str:
     if isinstance(value, float) and math.isinf(value):
         return "9e999" if value > 0 else "-9e999"  # JSON has no word for it, and this number is read as infinity
-    return json.dumps(value.hex() if isinstance(value, bytes) else value, ensure_ascii=False)
+    if type(value) is int:  # the encoder is slow for anything but a text
+        return str(value)
+    return _encode_json(value.hex() if isinstance(value, bytes) else value)
 
 
 MODES: Final[dict[str, Callable[[list[str], Iterator[Row]], None]]] = {
