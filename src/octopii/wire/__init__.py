@@ -6,6 +6,7 @@ This package has no sockets, clocks or event loops.
     handshake   the first exchange on a connection, and the rules for admitting a peer
     entries     the content of log entries, and the results of commands
     requests    requests and replies of clients, and all messages between nodes except Raft's
+    fields      the query for the typed fields of the state machine
     peers       all messages between nodes, as frames
 
 How to use a connection, from either side:
