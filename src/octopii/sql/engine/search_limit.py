@@ -92,7 +92,7 @@ class SearchLimit:
         # A client could run a cached statement without being asked whether it may.
         return self._connection.execute(sql, values, can_cache=False).fetchall()
 
-    def is_decided(self, api: apsw.FTS5ExtensionApi) -> bool:
+    def is_decided(self, api: apsw.FTS5ExtensionApi, *_values: Value) -> bool:
         """Check a row, and return whether the further rows of this search need no check."""
         phrases = api.phrase_count
         if api.aux_data is None:
