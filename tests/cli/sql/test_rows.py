@@ -9,6 +9,7 @@ import pytest
 from rich.console import Console
 from rich.table import Column, Table
 
+from octopii.cli import terminal
 from octopii.cli.sql import rows
 from octopii.cli.sql.table import format_table
 from octopii.errors import ConfigError
@@ -32,6 +33,16 @@ def test_csv_is_read_back() -> None:
     values = (b"\xff", b"\0", b"X'FF'", b"text", None, "", 0.1 + 0.2, 'a"b')
     assert printed("csv", ["x"], values) == "x\nX'FF',X'00',X'5827464627',text,,\"\",0.30000000000000004,\"a\"\"b\"\n"
     assert printed("list", [], values[:5]) == "X'FF'|X'00'|X'5827464627'|text|\n"
+
+
+@pytest.mark.parametrize("mode", ["list", "csv", "json"])
+def test_blocks_of_lines_leave_no_trace(mode: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A block may end at any row, also at an empty one."""
+    values = [("a" * length,) for length in (0, 5, 0, 0, 1, 30, 0)]
+    whole = printed(mode, ["x"], *values)
+    monkeypatch.setattr(terminal, "BLOCK_CHARACTERS", 2)
+    assert printed(mode, ["x"], *values) == whole
+    assert whole.count("\n") == len(values) + (mode == "csv")
 
 
 def test_json_is_strict_and_has_every_column() -> None:

@@ -10,7 +10,7 @@ from typing import Final
 from octopii.cli.sql.contents import Contents, SchemaEntry, drop_statements, open_file, table_rows
 from octopii.cli.sql.steps import RawText, Step
 from octopii.cli.sql.virtual_tables import IndexNotRebuildable
-from octopii.cli.terminal import escape_controls, write_bytes
+from octopii.cli.terminal import escape_controls, join_lines, write_bytes
 from octopii.sql.messages import Value
 from octopii.sql.tokens import StatementSplitter
 
@@ -34,8 +34,8 @@ def print_dump(path: str, patterns: Sequence[str]) -> None:
         ).get
         write_bytes(b"PRAGMA foreign_keys=OFF;\n" * has_foreign_keys + b"BEGIN TRANSACTION;\n")
         for step in chain(drop_statements(contents.schema), contents.steps()):
-            for statement in _statements(step):
-                write_bytes(statement.encode() + b"\n")
+            for block in join_lines(_statements(step)):
+                write_bytes(block.encode() + b"\n")
         write_bytes(b"COMMIT TRANSACTION;\n" + b"PRAGMA foreign_keys=ON;\n" * has_foreign_keys)
     sys.stdout.flush()
 

@@ -7,11 +7,12 @@ import sys
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import islice
+from operator import add
 from typing import Final
 
 from octopii.cli.common import table_console
 from octopii.cli.sql.table import format_table
-from octopii.cli.terminal import escape_controls, print_json_text, print_text
+from octopii.cli.terminal import escape_controls, join_lines, print_json_text, print_text
 from octopii.errors import ConfigError
 from octopii.sql.messages import Row, Value
 
@@ -49,8 +50,8 @@ def _text(value: Value) -> str:
 
 
 def _print_list(_names: list[str], rows: Iterator[Row]) -> None:
-    for row in rows:
-        print_text("|".join(map(_text, row)))
+    for block in join_lines("|".join(map(_text, row)) for row in rows):
+        print_text(block)
 
 
 def _print_table(names: list[str], rows: Iterator[Row]) -> None:
@@ -72,8 +73,8 @@ def _cell(value: Value) -> str:
 def _print_csv(field: Callable[[Value], str], names: list[str], rows: Iterator[Row]) -> None:
     """Print CSV. Before Python 3.13, the module `csv` quotes no carriage return unless lines end with one."""
     print_text(",".join(map(field, names)))
-    for row in rows:
-        print_text(",".join(map(field, row)) or '""')  # readers skip an empty line
+    for block in join_lines(",".join(map(field, row)) or '""' for row in rows):  # readers skip an empty line
+        print_text(block)
 
 
 def _csv_field(value: Value) -> str:
@@ -99,10 +100,9 @@ def _quoted(text: str) -> str:
 
 
 def _print_json(names: list[str], rows: Iterator[Row]) -> None:
-    keys = [json.dumps(name, ensure_ascii=False) for name in _distinct(names)]
-    for row in rows:
-        pairs = (f"{key}: {_json_value(value)}" for key, value in zip(keys, row, strict=True))
-        print_json_text("{" + ", ".join(pairs) + "}")
+    keys = [json.dumps(name, ensure_ascii=False) + ": " for name in _distinct(names)]
+    for block in join_lines("{" + ", ".join(map(add, keys, map(_json_value, row))) + "}" for row in rows):
+        print_json_text(block)
 
 
 def _distinct(names: list[str]) -> Iterator[str]:
