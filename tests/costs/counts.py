@@ -24,7 +24,7 @@ from unittest import mock
 
 import msgspec
 
-from octopii import Client, Config, NoFsync, OctopiiNode, SyncEach
+from octopii import Client, Config, NoFsync, OctopiiNode, SyncEach, command, sql
 from octopii.http import HttpServer
 from octopii.http.connection import Connection
 from octopii.jobs.messages import Claim, Enqueue, Outcome
@@ -51,6 +51,7 @@ COUNTS_BYTECODES = sys.version_info[:2] == (3, 11)
 
 IN_FLIGHT = 256
 TYPED_IN_FLIGHT = 64
+TABLE_IN_FLIGHT = 8
 HTTP_CONNECTIONS = 32
 
 
@@ -154,6 +155,23 @@ class HttpConnection:
 
     def get_extra_info(self, name: str) -> None:
         return None
+
+
+class Bank(sql.ReplicatedWithTables):
+    """Has the transfer of `bench/table_bank.py`."""
+
+    schema = (
+        """CREATE TABLE account (id INTEGER PRIMARY KEY, balance INTEGER NOT NULL);
+        CREATE TABLE entry (id INTEGER PRIMARY KEY, source INTEGER NOT NULL, target INTEGER NOT NULL);
+        INSERT INTO account VALUES (1, 0), (2, 0)""",
+    )
+
+    @command
+    def transfer(self, source: int, target: int) -> None:
+        for account, cents in ((source, -1), (target, 1)):
+            (balance,) = self.db.execute("SELECT balance FROM account WHERE id = ?", (account,)).fetchone()
+            self.db.execute("UPDATE account SET balance = ? WHERE id = ?", (balance + cents, account))
+        self.db.execute("INSERT INTO entry (source, target) VALUES (?, ?)", (source, target))
 
 
 def _config(node_id: int, directory: Path, settings: dict[str, Any]) -> Config:
@@ -298,6 +316,18 @@ def measure_typed(directory: Path) -> Iterator[tuple[str, Measured]]:
             yield row, measure(partial(run, row, 1))
 
 
+def measure_tables(directory: Path) -> Iterator[tuple[str, Measured]]:
+    """Count what a command with two reads and three writes costs the leader. SQLite's system calls are not counted."""
+    scheduler = Scheduler()
+    with scheduler.installed(), contextlib.closing(SteppedCluster(scheduler, directory, Bank)) as cluster:
+
+        def run() -> None:
+            cluster.call(cluster.program, *(cluster.nodes[1].call(Bank.transfer, 1, 2) for _ in range(TABLE_IN_FLIGHT)))
+
+        measured = _measure(cluster.processes[1], cluster.log_bytes, run, TABLE_IN_FLIGHT, BULK_REPEATS)
+        yield "tables: transfer, 8 in flight", measured
+
+
 def measure_walrus(directory: Path) -> Iterator[tuple[str, Measured]]:
     """Count what an append of 100 bytes costs, and what each entry of a batch costs."""
     for schedule in (SyncEach(), NoFsync()):
@@ -354,7 +384,13 @@ def measure_all() -> dict[str, Measured]:
     steady = dict.fromkeys(("NEAR_PART", "GROWTH_BYTES", "SYSTEM_GROWTH", "SYSTEM_SECONDS"), math.inf)
     with tempfile.TemporaryDirectory() as directory, mock.patch.multiple(process_memory, **steady):
         path = Path(directory)
-        parts = measure_cluster(path), measure_typed(path / "typed"), measure_walrus(path), measure_jobs()
+        parts = (
+            measure_cluster(path),
+            measure_typed(path / "typed"),
+            measure_tables(path / "tables"),
+            measure_walrus(path),
+            measure_jobs(),
+        )
         # A real thread begins with an empty context. A variable that some import has set makes typed calls cost more.
         return contextvars.Context().run(dict, itertools.chain(*parts))
 

@@ -16,7 +16,7 @@ import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from itertools import chain, islice
-from typing import Final
+from typing import Final, overload
 
 import apsw
 import msgspec
@@ -62,6 +62,10 @@ CreateFile = Callable[[Iterable[bytes]], str]
 """Consumes frames, and returns the name under which it has kept them, or ""."""
 
 
+@overload
+def collect_rows(rows: Iterator[Row], create_file: None) -> list[Row]: ...
+@overload
+def collect_rows(rows: Iterator[Row], create_file: CreateFile | None) -> list[Row] | StoredRows: ...
 def collect_rows(rows: Iterator[Row], create_file: CreateFile | None) -> list[Row] | StoredRows:
     """Return all rows, or pass them to `create_file` if they are too many. Raises `ResultTooLarge`."""
     found: list[Row] = []
@@ -70,6 +74,8 @@ def collect_rows(rows: Iterator[Row], create_file: CreateFile | None) -> list[Ro
         size += len(encode(some))
         found += some
         if size <= MAX_RESULT_BYTES:
+            if len(some) < _ROWS_PER_FRAME:  # these were the last rows
+                break
             continue
         if create_file is not None:
             return _store(chain(found, rows), create_file)

@@ -3,6 +3,7 @@
 Start with `database`. The connections:
 
     database            one connection to an SQLite file, and the way of a statement through it
+    known               the statements of a class that have run before, and need fewer checks
     trial               a client's transaction that is open on one member, and not committed
     reads               where the statements of queries run, so that a slow one holds up nobody else
     quick               runs a known, short statement on the node's thread

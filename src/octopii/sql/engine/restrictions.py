@@ -146,6 +146,12 @@ class Restrictions:
         if self.reason:
             raise apsw.exception_for(apsw.SQLITE_ERROR)
 
+    def begin_again(self, sql: str) -> None:
+        """Like `begin`, for a statement that has run before, unless `checks_parameters` holds for its text."""
+        self._sql = sql
+        self.reason = ""
+        self.wrote_max_row_id = False
+
     def check_prepared(self, cursor: apsw.Cursor) -> None:
         """Raise an `apsw.Error` if the prepared statement may not run."""
         if self.is_query_only and not (cursor.is_readonly or cursor.is_explain):
@@ -273,6 +279,12 @@ class Restrictions:
 
 def _only_in_autocommit(what: str) -> str:
     return f"{what} is refused in a transaction, because members may differ in it: read it in autocommit mode"
+
+
+def checks_parameters(sql: str) -> bool:
+    """Whether `Restrictions.begin` may refuse a statement for one set of parameters, and not for another."""
+    lower = sql.lower()
+    return _may_use_dates(lower) or may_rank(lower)
 
 
 def _may_use_dates(lower: str) -> bool:

@@ -2,9 +2,11 @@
 
 import sqlite3
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import lru_cache
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NoReturn, Self, TypeAlias
 
+from octopii.sql.engine.known import MAX_KNOWN_CHARACTERS, MAX_KNOWN_STATEMENTS
 from octopii.sql.messages import Result, Statement
 from octopii.sql.tables.parameters import copy_parameters, plain_text
 from octopii.sql.tokens import first_word
@@ -90,7 +92,7 @@ class Db(_TupleRows):
 
     def execute(self, sql: str, parameters: GivenParameters = (), /) -> Cursor:
         """Run one statement that reads or changes rows."""
-        text = _checked_text(sql)
+        text = _known_text(sql) if type(sql) is str and len(sql) <= MAX_KNOWN_CHARACTERS else _checked_text(sql)
         return Cursor(self._run(Statement(text, [copy_parameters(text, parameters)])))
 
     def executemany(self, sql: str, parameters: Iterable[GivenParameters], /) -> Cursor:
@@ -148,3 +150,6 @@ def _checked_text(sql: str) -> str:
         f"self.db runs only SELECT, INSERT, UPDATE, DELETE and REPLACE, not {word!a:.40}: correct the statement, or "
         "run it with octopii sql"
     )
+
+
+_known_text: Final = lru_cache(MAX_KNOWN_STATEMENTS)(_checked_text)

@@ -18,8 +18,17 @@ MAX_CACHED_STATEMENTS = 128
 
 def copy_parameters(sql: str, parameters: object) -> Parameters:
     """Return plain values. Raises `ProgrammingError`, and as `sqlite3` does, `UnicodeEncodeError` for a surrogate."""
-    if isinstance(parameters, Sequence):
-        return list(map(_plain_value, parameters))
+    if type(parameters) is tuple or isinstance(parameters, Sequence):
+        # Most values are plain already, and a call of `_plain_value` for each would cost more than SQLite's work.
+        values = list(parameters)
+        for value in values:
+            kind = type(value)
+            if (kind is int or kind is float) and -(2**63) <= value < 2**63:  # NaN is in no range
+                continue
+            if (kind is str and value.isascii()) or value is None:
+                continue
+            return list(map(_plain_value, values))
+        return values
     if isinstance(parameters, Mapping):  # it may have other items of any type, as `vars(order)` does
         return {name: _plain_value(parameters[name]) for name in _names(sql) if name in parameters}
     raise sqlite3.ProgrammingError(

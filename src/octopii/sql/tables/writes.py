@@ -24,18 +24,24 @@ class OpenWrites:
     def _begin(self, *, counts_steps: bool) -> None:
         self._database.roll_back()
         self._database.begin(
-            time=self.time, seed=self.seed, counts_steps=counts_steps, foreign_keys=self._foreign_keys, as_in_1_0=False
+            time=self.time,
+            seed=self.seed,
+            counts_steps=counts_steps,
+            foreign_keys=self._foreign_keys,
+            as_in_1_0=False,
+            is_of_class=True,
         )
 
     def run(self, statement: Statement) -> Result | Failure:
         """Run the next statement."""
-        self._database.resume(self.time)  # a command may have used another database meanwhile
+        database = self._database
+        database.resume(self.time)  # a command may have used another database meanwhile
         try:
-            result = self._database.run(statement)
+            result = database.run_again(statement) or database.run(statement)
         except NeedsFreshRun:
             self._begin(counts_steps=True)
             for earlier in self.statements:
-                self._database.run(earlier)
-            result = self._database.run(statement)
+                database.run(earlier)
+            result = database.run(statement)
         self.statements.append(statement)
         return result
