@@ -33,7 +33,7 @@ from octopii.base.tracing import TRACING
 from octopii.http import HttpServer
 from octopii.jobs.messages import FoundJob, GetJob
 from octopii.machines import CompositeStateMachine
-from octopii.sql.client.spans import MAX_TRACED_CHARACTERS, describe_statement
+from octopii.sql.redaction import MAX_TRACED_CHARACTERS, describe_statement
 from octopii.testing.cluster import LocalCluster
 from tests.http.event_streams import Events, forget_history
 from tests.http.view_requests import get, post

@@ -27,5 +27,4 @@ What it makes of a statement and its reply:
 
     results              waits for slow queries, and fetches results that come in pages
     converters           `detect_types` and `text_factory`
-    spans                what a trace may say of a statement
 """

@@ -1,4 +1,4 @@
-"""What a span may say of an SQL statement: its text without literals and comments, and a summary."""
+"""What a span or the log output may say of a statement: its text without literals and comments, and a summary."""
 
 import functools
 import re
