@@ -24,7 +24,7 @@ from octopii.environment.query_run import QueryRun
 from octopii.environment.scripts import ScriptWatch
 from octopii.version import CLUSTER_VERSION
 
-__all__ = ["APPLYING", "MAX_WAKEUP_SECONDS", "Environment", "ReplicatedLocks"]
+__all__ = ["APPLYING", "MAX_WAKEUP_SECONDS", "SLOW_STATEMENTS", "Environment", "ReplicatedLocks"]
 
 MAX_WAKEUP_SECONDS = 1e9
 """About 32 years. A wake-up that is further away is most likely a date, which counts from 1970."""
@@ -106,3 +106,12 @@ class _Applying(threading.local):  # a context variable would slow down every ty
 
 APPLYING: Final = _Applying()
 """Has the environment of the replica that is applying entries on this thread, for the clocks that do not carry it."""
+
+
+class _SlowStatements(threading.local):
+    report: Callable[[str, float], None] | None = None
+    """Gets the text of a slow SQL statement, without values, and its seconds. It must not block."""
+
+
+SLOW_STATEMENTS: Final = _SlowStatements()
+"""A real node sets `report` on each of its threads that runs statements. In a simulation, the time has no effect."""

@@ -187,6 +187,14 @@ def test_only_an_exact_count_fails_a_statement(monkeypatch):
         assert db.execute(text).fetchall() == [(rows,)]
 
 
+def test_flag_of_a_client_does_not_reach_a_known_statement():
+    member = Mixed()
+    member.use_clock(ManualClock())
+    member.db.execute("SELECT 'a' LIKE 'A'")
+    member.apply(encode(Execute([Statement(encode_flags({"case_sensitive_like"}) + "SELECT 1")], turn=0)))
+    assert member.db.execute("SELECT 'a' LIKE 'A'").fetchall() == [(1,)]
+
+
 def test_second_run_skips_the_checks(full_runs):
     """That holds with and without parameters, but not for a DELETE whose rows are not hashed."""
     db = Mixed().db

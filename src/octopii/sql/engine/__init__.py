@@ -9,6 +9,7 @@ Start with `database`. The connections:
     quick               runs a known, short statement on the node's thread
     quick_rules         decides which statements are that short
     watch               stops the statements of a query, also from another thread
+    slow                reports the statements that take long
 
 Equal results on every host:
 
