@@ -36,6 +36,9 @@ class BackgroundQuery(ABC):
     It has to read one state: that in which it was created, or a later one.
     """
 
+    method: str = ""
+    """The name of the concurrent method that it runs, if it runs one."""
+
     @abstractmethod
     def run(self, *, has_deadline: bool) -> bytes:
         """Return the result. Without `has_deadline`, nobody may ever interrupt it, so it has to limit itself."""
