@@ -6,7 +6,11 @@ import pytest
 
 from octopii import sql
 from octopii.sql.client import control
+from octopii.sql.engine import statistics
 from octopii.testing.cluster import LocalCluster
+from octopii.version import SAMPLED_ANALYZE_VERSION
+from tests.sql.long_queries import numbers
+from tests.sql.member import Member
 
 pytestmark = pytest.mark.filterwarnings("error")
 
@@ -47,3 +51,77 @@ def test_analyze_corrects_the_plan_of_another_connection(cluster):
         other.execute("ANALYZE")
         other.commit()
         assert "letter_code" in db.execute(PLAN).fetchone()[3]
+
+
+TABLE = "CREATE TABLE large (kind, code)"
+INDEXES = (
+    "CREATE INDEX by_kind ON large (kind)",
+    "CREATE INDEX by_code ON large (code, kind)",
+    "CREATE INDEX some ON large (code) WHERE kind",
+)
+FILL = f"INSERT INTO large SELECT n % 2, printf('%0200d', n * 7919 % 1009) FROM {numbers(1000)}"
+SMALL = ("CREATE TABLE small (x UNIQUE)", "INSERT INTO small VALUES (1), (2)")
+
+FULL = "1000 500"
+SAMPLED = "1000 101"
+"""The rows of `by_kind`, and how many of those that ANALYZE has examined share a value."""
+
+
+@pytest.fixture
+def small_samples(monkeypatch):
+    monkeypatch.setattr(statistics, "SAMPLE_ROWS", 100)
+
+
+def statistics_of(member):
+    return dict(member.read("SELECT idx, stat FROM sqlite_stat1").rows)
+
+
+@pytest.mark.usefixtures("small_samples")
+def test_sampled_statistics_depend_only_on_the_rows():
+    """The indexes of these members have other shapes, because one has built them early, and one has lost rows."""
+    early = Member(TABLE, *INDEXES, FILL)
+    late = Member(TABLE, FILL, *INDEXES).restored()
+    thinned = Member(TABLE, *INDEXES, FILL, FILL, FILL, "DELETE FROM large WHERE rowid > 1000")
+    members = (early, late, thinned)
+    pages = "SELECT count(*) FROM dbstat WHERE name = 'by_code'"
+    assert len({member.read(pages).rows[0] for member in members}) == 3
+    for member in members:
+        member.execute("ANALYZE")
+    assert statistics_of(early) == statistics_of(late) == statistics_of(thinned)
+    assert statistics_of(early)["by_kind"] == SAMPLED
+
+
+@pytest.mark.usefixtures("small_samples")
+@pytest.mark.parametrize(
+    ("statement", "is_sampled"),
+    [("ANALYZE", True), ("analyze main", True), ("ANALYZE by_kind", True), ('ANALYZE main."Small";', False)],
+)
+def test_small_table_keeps_its_frequent_values(statement, is_sampled):
+    """Unless the same statement also analyses a large one. An earlier limit does not count."""
+    member = Member(TABLE, *INDEXES, FILL, *SMALL)
+    member.execute("ANALYZE large", statement)
+    assert member.read("SELECT count(*) FROM sqlite_stat4").rows == [(0 if is_sampled else 2,)]
+
+
+@pytest.mark.usefixtures("small_samples")
+def test_earlier_cluster_version_reads_all_rows():
+    member = Member(TABLE, *INDEXES, FILL)
+    member.environment.cluster_version = SAMPLED_ANALYZE_VERSION - 1
+    member.execute("ANALYZE")
+    assert statistics_of(member)["by_kind"] == FULL
+
+
+@pytest.mark.usefixtures("small_samples")
+def test_script_reads_all_rows():
+    """Members may run it under different cluster versions."""
+
+    class Analysed(sql.ReplicatedWithTables):
+        schema = (";".join((TABLE, *INDEXES, FILL, "ANALYZE")),)
+
+    assert Analysed().db.execute("SELECT stat FROM sqlite_stat1 WHERE idx = 'by_kind'").fetchall() == [(FULL,)]
+
+
+@pytest.mark.parametrize("statement", ["PRAGMA optimize", "SELECT * FROM pragma_optimize", "PRAGMA analysis_limit=1"])
+def test_member_refuses_other_ways_to_statistics(statement):
+    """The client ignores these pragmas, but does not recognise every form."""
+    assert "is refused" in Member().execute(statement).message

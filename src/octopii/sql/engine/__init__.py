@@ -18,6 +18,7 @@ Equal results on every host:
     vfs                 gives SQLite the replicated time, and its files
     result_codes        tells the errors that are results from the faults of this host
     changes             a hash of the rows that a transaction changes, which the members compare
+    statistics          lets ANALYZE read a sample that depends only on the rows
     like                decides whether a schema permits `PRAGMA case_sensitive_like`
 
 Statements that fail before they do harm:
