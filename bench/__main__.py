@@ -36,6 +36,7 @@ ROWS = (
     "django_requests",
     "sql_writers",
     "table_transactions",
+    "table_queries",
     "cluster_propose",
     "cluster_variants",
     "cluster_clients",

@@ -8,7 +8,7 @@ ENDLESS = NUMBERS.format(-1) + " SELECT count(*) FROM n"
 
 
 def query_threads() -> list[str]:
-    """Return the names of the threads that run background queries."""
+    """Return the names of the threads that are running background queries."""
     return [thread.name for thread in threading.enumerate() if thread.name.endswith("-query")]
 
 

@@ -46,6 +46,11 @@ class QueryNumbers:
         """Return a seed for a statement. Every read needs one, and this is much cheaper than seeding a generator."""
         return self._next_seed() % (1 << SQL_SEED_BITS)
 
+    def fork(self) -> "QueryNumbers":
+        """Return the numbers for a query that runs on another thread."""
+        self._seeds += 1
+        return QueryNumbers(derive(self._secret, b"fork %d" % self._seeds))
+
     def _next_seed(self) -> int:
         self._seeds += 1
         return int.from_bytes(derive(self._secret, b"query %d" % self._seeds))

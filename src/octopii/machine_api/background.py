@@ -37,7 +37,9 @@ class BackgroundQuery(ABC):
     """
 
     method: str = ""
-    """The name of the concurrent method that it runs, if it runs one."""
+    """The name of the concurrent method that it runs, if it runs one. The replica sets this and `seconds`."""
+    seconds: float = 0.0
+    """For how long that method has run."""
 
     @abstractmethod
     def run(self, *, has_deadline: bool) -> bytes:
@@ -46,6 +48,17 @@ class BackgroundQuery(ABC):
     @abstractmethod
     def interrupt(self, reason: str) -> None:
         """Make `run` raise `QueryInterrupted` soon. Any thread may call this, at any time; it must not block."""
+
+
+class ConcurrentQuery(BackgroundQuery):
+    """A call of the user's code, of which nothing has run yet. It goes to another thread even if it is observed."""
+
+    has_read_time: bool = False
+    """Whether `run` has read the replicated time."""
+
+    @abstractmethod
+    def run_here(self) -> bytes:
+        """Return the result in place of `run`, on the apply thread, for a caller that cannot wait for another one."""
 
 
 @dataclass
@@ -108,6 +121,8 @@ def watch_query(clock: Clock, on_slow: Callable[[str], None] | None) -> None:
 
 def finish_query(query: BackgroundQuery, clock: Clock) -> bytes:
     """Run the rest of a query on the apply thread, until the deadline of the query that is running there."""
+    if isinstance(query, ConcurrentQuery):
+        return query.run_here()
 
     def on_slow(overdue: str) -> None:
         if overdue:

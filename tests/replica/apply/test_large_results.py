@@ -8,7 +8,6 @@ import pytest
 from octopii.machines import KvStateMachine
 from octopii.replica.apply.work import QueryResult, QueryWork
 from octopii.replica.calls.reads import QueryQueue
-from octopii.replica.calls.subscriptions import Subscriptions
 from octopii.wire.requests import TOO_LARGE, Consistency, Failure, Query, QueryReply
 from octopii.wire.subscriptions import Observe
 from tests.replica.direct import Direct
@@ -36,13 +35,13 @@ def test_what_was_not_run_is_run_after_the_first_results() -> None:
     actions = parts.outbox.take(None)
     assert (actions.replies, actions.work) == (
         [("a", QueryReply(1, [b"one"], more=True))],
-        [QueryWork(2, [b"2"], False)],
+        [QueryWork(2, [b"2"], False, alone={0})],
     )
     queries.on_result(QueryResult(2, [b"two"], None))
     actions = parts.outbox.take(None)
     assert (actions.replies, actions.work) == (
         [("a", QueryReply(1, [b"two"]))],
-        [QueryWork(3, [b"3"], False)],
+        [QueryWork(3, [b"3"], False, alone={0})],
     )
     queries.on_result(QueryResult(3, [b"three"], None))
     assert parts.outbox.take(None).replies == [("b", QueryReply(1, [b"three"]))]
@@ -91,7 +90,7 @@ def test_postponed_queries_give_way_to_other_clients() -> None:
     parts = Parts(max_pending_calls=2)
     ask(stuck_client(parts), "b", b"4")
     actions = parts.outbox.take(None)
-    assert actions.work == [QueryWork(2, [b"4"], False)]
+    assert actions.work == [QueryWork(2, [b"4"], False, alone={0})]
     assert [(origin, type(reply)) for origin, reply in actions.replies] == [("a", Failure)]
 
 
@@ -141,7 +140,7 @@ def test_observed_queries_are_bounded_in_bytes() -> None:
     """Small ones always have room, and a client that leaves frees its bytes."""
     parts = Parts(max_pending_bytes=4 << 20)
     parts.leadership.has_no_cluster = False
-    subscriptions = Subscriptions(parts.node, parts.health, parts.pipeline, parts.query_time, iter(range(100)))
+    subscriptions = parts.subscriptions()
     for client in "ab":
         for number, query in enumerate([bytes(1 << 20)] * 5 + [b"small"]):
             subscriptions.handle_request(client, Observe(number, query))

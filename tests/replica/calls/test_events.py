@@ -10,7 +10,6 @@ from octopii.replica.apply.applier import Applier
 from octopii.replica.apply.work import ObserveResult, ObserveWork
 from octopii.replica.calls import events, watches
 from octopii.replica.calls.observed_queries import ObservedQueries
-from octopii.replica.calls.subscriptions import Subscriptions
 from octopii.sim import Simulation
 from octopii.store.built_in import BuiltInState
 from octopii.store.messages import GetKey, KeyChange, Write, decode_item, decode_watched, encode
@@ -48,7 +47,7 @@ class Node:
         self.applier = Applier(
             KvStateMachine(), timer=lambda: 0.0, create_built_in=lambda: BuiltInState(StoreLimits(**limits))
         )
-        self.part = Subscriptions(parts.node, parts.health, parts.pipeline, parts.query_time, iter(range(1000)))
+        self.part = parts.subscriptions()
         self.results = defaultdict(list)  # by client and request id
         self.signs = {}  # the newest of each client
         self.passes = []  # the bytes of each

@@ -16,7 +16,6 @@ from octopii.replica.apply.work import (
     WatchResult,
 )
 from octopii.replica.calls import observed_queries, subscriptions
-from octopii.replica.calls.subscriptions import Subscriptions
 from octopii.store.messages import GetHolders, GetKey, GetTurn, encode
 from octopii.wire.entries import ApplyFailedResult, CommandErrorResult, CommandResult
 from octopii.wire.peer_messages import MemberStatus
@@ -43,9 +42,7 @@ class Served:
     def __init__(self) -> None:
         self.parts = Parts()
         self.parts.leadership.leader = 2
-        self.part = Subscriptions(
-            self.parts.node, self.parts.health, self.parts.pipeline, self.parts.query_time, iter(range(1000))
-        )
+        self.part = self.parts.subscriptions()
         self.replies: list[tuple[object, Reply]] = []
         self.submitted: list[ObserveWork] = []
 

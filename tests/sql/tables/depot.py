@@ -149,7 +149,7 @@ class Depot(sql.ReplicatedWithTables):
         oldest = self.db.execute("SELECT name FROM parcel WHERE stocktaking IS NULL ORDER BY id LIMIT 1").fetchone()
         return None if oldest is None else self.due[oldest[0]]
 
-    @query
+    @query(concurrent=True)
     def find(self, name: str) -> list[str]:
         return [found for (found,) in self.db.execute("SELECT name FROM search(?)", (f'"{name}"',))]
 

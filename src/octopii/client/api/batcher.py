@@ -18,7 +18,7 @@ from typing import Any, Final, Protocol, TypeAlias, TypeVar, cast
 
 import msgspec
 
-from octopii.client.api.calls import CallKind, Conditional, MinVersion, StoreRead, Unrouted
+from octopii.client.api.calls import CallKind, ConcurrentRead, Conditional, MinVersion, StoreRead, Unrouted
 from octopii.client.core.protocol import ClientProtocol
 from octopii.errors import CallTimeout, DiskFull, MemoryFull, OctopiiError, TooLarge
 from octopii.typed.call_marks import plain_size
@@ -48,7 +48,7 @@ A plain tuple, because one is created per command and nothing is cheaper to crea
 _FIELDS: Final = 5
 _KINDS, _TIMEOUTS, _SINKS, _COMMANDS, _WAITERS = (slice(field, None, _FIELDS) for field in range(_FIELDS))
 
-_QUERY_KINDS: Final = (Consistency, StoreRead)
+_QUERY_KINDS: Final = (Consistency, StoreRead, ConcurrentRead)
 
 OnResult = Callable[[int, Callable[[object], None]], None]
 """Registers a callback for the result of a call: `expect(call_id, callback)`."""
@@ -201,7 +201,8 @@ class Batcher:
                 )
             else:
                 assert not isinstance(kind, Unrouted)
-                call_id = protocol.query(commands, consistency=kind, deadline=deadline, is_limited=False)
+                consistency = kind.consistency if type(kind) is ConcurrentRead else kind
+                call_id = protocol.query(commands, consistency=consistency, deadline=deadline, is_limited=False)
         except OctopiiError as error:
             deliver_results(batch.sink, batch.waiters, error)
             return
@@ -250,7 +251,7 @@ def _group_queries(fields: list[Any]) -> list[Any]:
     A query is not ordered with the proposals that are in flight with it in any case: it does not wait for the log.
     """
     proposals: list[Any] = []
-    queries: dict[Consistency | StoreRead, list[Any]] = {}
+    queries: dict[CallKind, list[Any]] = {}
     for at in range(0, len(fields), _FIELDS):
         kind = fields[at]
         group = queries.setdefault(kind, []) if isinstance(kind, _QUERY_KINDS) else proposals

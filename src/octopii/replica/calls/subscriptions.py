@@ -14,13 +14,16 @@ The subscriptions of a query that is running stay, because it would hold up the 
 import math
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Any, Final
 
 import msgspec
 
 from octopii.errors import OctopiiError, Overloaded, TooLarge
 from octopii.program import plain_size
+from octopii.replica.apply.background import ConcurrentCall
 from octopii.replica.apply.work import ApplyResult, HistoryRead, ObserveResult, QueryWork, RestoreResult, WatchResult
+from octopii.replica.calls.background import BackgroundQueue, observed_overdue
 from octopii.replica.calls.events import EventQueue
 from octopii.replica.calls.observed_queries import Observation, ObservedQueries
 from octopii.replica.calls.query_time import QueryTime
@@ -32,6 +35,7 @@ from octopii.replica.core.apply_pipeline import ApplyPipeline
 from octopii.replica.core.local_node import REPLY_MARGIN, LocalNode
 from octopii.replica.core.peer_health import PeerHealthTable
 from octopii.store.messages import query_subject
+from octopii.wire.entries import CommandResult
 from octopii.wire.requests import SUBSCRIPTIONS_FULL, Failure, FailureKind, SubscriptionEnded
 from octopii.wire.subscriptions import (
     ALIVE_SECONDS,
@@ -82,11 +86,13 @@ class Subscriptions:
         health: PeerHealthTable,
         pipeline: ApplyPipeline,
         time: QueryTime,
+        background: BackgroundQueue,
         request_numbers: Iterator[int],
     ) -> None:
         self._node = node
         self._health = health
         self._pipeline = pipeline
+        self._background = background
         self._request_numbers = request_numbers
         self.by_client: Final[dict[Origin, dict[int, Subscription]]] = {}
         """The subscriptions of each connection, by request id."""
@@ -277,6 +283,16 @@ class Subscriptions:
         self.end_refused()
         source = self._store_queries if result.for_store else self._queries
         source.on_result(result, self._node.clock.now)
+        for query, call in result.begun.items():
+            assert isinstance(call, ConcurrentCall)
+            is_observed = partial(source.on_concurrent_tick, query)
+            on_result = partial(self._on_concurrent_result, query, call)
+            if not self._background.add_observed(call, self._pipeline.applied_index, is_observed, on_result):
+                source.on_no_room(query)
+
+    def _on_concurrent_result(self, query: bytes, call: ConcurrentCall, result: CommandResult) -> None:
+        self.end_refused()
+        self._queries.on_concurrent_result(query, call, result, self._node.clock.now)
 
     def on_slow_query(self, work: QueryWork, began: float, *, notifies: bool) -> QueryOverdue | None:
         """An observed query has run since `began`. Return whether to interrupt it; see `QueryQueue.on_slow_query`."""
@@ -287,8 +303,7 @@ class Subscriptions:
         limit = self._node.config.call_timeout
         if self._node.clock.now < began + limit * REPLY_MARGIN:
             return None
-        remedy = "correct the query, or increase that setting on the nodes"
-        return QueryOverdue(f"it did not return within call_timeout = {limit:g} s; {remedy}")
+        return QueryOverdue(observed_overdue(limit))
 
     def on_history(self, result: WatchResult) -> None:
         """The history of the store was read."""

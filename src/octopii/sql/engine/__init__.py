@@ -6,6 +6,7 @@ Start with `database`. The connections:
     known               the statements of a class that have run before, and need fewer checks
     trial               a client's transaction that is open on one member, and not committed
     reads               where the statements of queries run, so that a slow one holds up nobody else
+    frozen_reads        runs the statements of a concurrent query on one state, and keeps their connections
     quick               runs a known, short statement on the node's thread
     quick_rules         decides which statements are that short
     watch               stops the statements of a query, also from another thread

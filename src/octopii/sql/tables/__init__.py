@@ -3,6 +3,8 @@
     replicated     the class: a state machine with two halves, its fields and its tables
     db             what `self.db` is, and its cursors
     access         the mode of a statement, which decides the way that it takes
+    concurrent     the call of a concurrent query, on another thread
+    rows_only      what `self` is in such a query
     parameters     the values that a statement takes
     database       the half with the tables, which also serves SQL clients
     schema         the scripts that create and change the tables

@@ -64,6 +64,8 @@ class Access:
     """The thread of that command. A plain object has no apply thread."""
     is_forbidden: bool = False
     """Whether a migration or a cached property is running."""
+    rows_only_class: type | None = None
+    """The class of `self` in concurrent queries; None if there are no such queries."""
 
     def mode(self, tracker: TrackedState | Version1State) -> Mode:
         """Return the mode of a statement that is run here and now. `tracker` is that of the object's fields."""

@@ -7,12 +7,12 @@ that there are two halves (`machines/split.py`). It reaches them through `ClassD
 
 import functools
 import inspect
-import sqlite3
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, TypeVar
 
+import msgspec
 from xxhash import xxh3_64_hexdigest
 
 from octopii.machine_api.background import BackgroundQuery, background_queries
@@ -23,13 +23,15 @@ from octopii.machines.composite import SQL_MESSAGE, nested_snapshot, read_nested
 from octopii.sql.cleanup import only_deletes
 from octopii.sql.client_queries import parse_query, tries_write
 from octopii.sql.engine.calls import check_functions, library_versions
-from octopii.sql.engine.reads import only_reads
 from octopii.sql.messages import Result, Statement
 from octopii.sql.tables.access import COMMAND, QUERY, REFUSALS, Access, Mode
-from octopii.sql.tables.database import Tables
+from octopii.sql.tables.concurrent import ConcurrentMethod
+from octopii.sql.tables.database import Tables, require_read
 from octopii.sql.tables.db import Db
+from octopii.sql.tables.rows_only import RowsOnly, new_rows_only, rows_only_class
 from octopii.sql.tables.transaction import CommandTransaction
 from octopii.state_machine import Buffer, Clock, Snapshot, StateMachine, environment_of, restore_snapshot
+from octopii.typed.commands import decode_call
 from octopii.typed.encoding.layouts import MAX_CACHED_LAYOUTS
 from octopii.typed.machine import Replicated, declared_types, standard
 from octopii.typed.tracking.state import TrackedState
@@ -101,6 +103,8 @@ class ReplicatedWithTables(Replicated, HasDatabase):
             raise TypeError(f"{cls.__name__} has tables, so {name} cannot be a field: {remedy}")
         state_machine = super().__new__(cls, *args, **kwargs)
         state_machine.__access = Access(state_machine.__new_tables())
+        if any(method.is_concurrent for method in cls._methods.values()):
+            state_machine.__access.rows_only_class = rows_only_class(cls)
         return state_machine
 
     def __new_tables(self) -> Tables:
@@ -134,19 +138,23 @@ class ReplicatedWithTables(Replicated, HasDatabase):
         """Runs SQL in a command or query. Like a connection of `sqlite3`, it has `execute` and `executemany`."""
         return Db(self.__execute)
 
+    def _octopii_without_fields(self) -> Any:
+        # An override may be a plain query that calls a concurrent one through `super()`.
+        return new_rows_only(self.__access.rows_only_class or rows_only_class(type(self)), self.db, self.clock)
+
     def __execute(self, statement: Statement) -> Result:
         access = self.__access
         mode = access.mode(self._tracker)
         if mode is COMMAND:
             return access.transaction.execute(statement)  # type: ignore[union-attr]
         if mode is QUERY:
-            _require_read(statement)
+            require_read(statement)
             return access.tables.read(statement)
         if mode is Mode.QUERY_IN_COMMAND:
-            _require_read(statement)
+            require_read(statement)
             return access.transaction.execute(statement)  # type: ignore[union-attr]
         if mode is Mode.REPLICATED_QUERY:
-            _require_read(statement)
+            require_read(statement)
             return access.tables.read_replicated(statement)
         if mode is Mode.PLAIN_OBJECT:
             result: Result = self._as_command(self.__execute, statement)
@@ -175,6 +183,8 @@ class ReplicatedWithTables(Replicated, HasDatabase):
     def __without_db(method: Callable[[Any], T]) -> Callable[[Any], T]:
         @functools.wraps(method)
         def without_db(self: ReplicatedWithTables) -> T:
+            if isinstance(self, RowsOnly):  # it keeps the value only until the end of its query
+                return method(self)
             with self.__access.forbidden():
                 return method(self)
 
@@ -197,7 +207,22 @@ class ReplicatedWithTables(Replicated, HasDatabase):
             self.__access.require_no_command()
             message = parse_query(command)
             return self.__access.tables.client_queries.run(message, self.clock)
+        if self.__access.rows_only_class is not None and (concurrent := self.__begin_concurrent(command)) is not None:
+            return concurrent
         return super().query(command)
+
+    def __begin_concurrent(self, call: bytes) -> ConcurrentMethod | None:
+        """Return None unless a replica has passed on the call of a concurrent query."""
+        access = self.__access
+        run = self.clock.octopii_environment.query_run
+        try:
+            method = self._methods.get(decode_call(call)[0])
+        except msgspec.DecodeError:
+            return None
+        if run is None or method is None or not method.is_concurrent:
+            return None
+        assert access.rows_only_class is not None
+        return ConcurrentMethod(call, access.rows_only_class, access.tables, run, super().query)
 
     @standard
     def compact(self) -> None:
@@ -255,11 +280,6 @@ class ReplicatedWithTables(Replicated, HasDatabase):
 
 
 setattr(ReplicatedWithTables, ALWAYS_TRANSACTIONAL, True)
-
-
-def _require_read(statement: Statement) -> None:
-    if not only_reads(statement):
-        raise sqlite3.NotSupportedError("only a command or compact can change rows: make the method a @command")
 
 
 def _unguarded(cls: type, name: str) -> Callable[[Any], Any] | None:
