@@ -125,6 +125,14 @@ def test_a_class_gets_an_error_that_a_command_can_catch(low_limit):
     assert ledger.keys() == [100]
 
 
+def test_a_statement_that_has_run_before_is_checked_again(low_limit):
+    """Or only a member that has restarted would refuse it."""
+    ledger = variant(f"CREATE VIRTUAL TABLE t USING fts5(a); INSERT INTO t VALUES ('{ARTICLE}')")()
+    ledger.db.execute("SELECT rank FROM t(?)", ["fox"])
+    with pytest.raises(sqlite3.OperationalError, match="MAX_RANK_WORK"):
+        ledger.db.execute("SELECT rank FROM t(?)", [low_limit])
+
+
 def test_a_search_with_many_rows_below_the_limit_stops_at_the_next_row(tmp_path):
     """It takes too few steps for the progress handler."""
     path, seen = str(tmp_path / "db"), []
