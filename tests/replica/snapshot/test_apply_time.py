@@ -4,6 +4,7 @@ import itertools
 
 from octopii.replica.snapshot import snapshotter
 from octopii.sim import SimulatedNode
+from octopii.wire.requests import ForceSnapshot
 from tests.replica.clusters import Cluster
 from tests.replica.journal import Journal
 
@@ -32,11 +33,53 @@ def test_a_slow_snapshot_is_taken_less_often(monkeypatch):
     assert [snapshots_after(cluster, commands) for commands in (4, 11, 3)] == [1, 1, 2]
 
 
-def test_after_a_start_the_size_stands_for_the_time(monkeypatch):
-    """A huge state is not written again after two seconds."""
-    monkeypatch.setattr(snapshotter, "SNAPSHOT_BYTES_PER_SECOND", 10_000)
-    cluster = Cluster(1, members=1, state_machine=lambda ledger: Journal(ledger, filler=6000))
+def large_cluster(monkeypatch, *, assumed_seconds, members=1):
+    """Return a cluster whose snapshot would take this long, if one went by its size."""
+    monkeypatch.setattr(snapshotter, "SNAPSHOT_BYTES_PER_SECOND", 6000 / assumed_seconds)
+    return Cluster(1, members=members, state_machine=lambda ledger: Journal(ledger, filler=6000))
+
+
+def restart(cluster, *, restore_seconds):
+    node = cluster.nodes[1]
     cluster.write(cluster.client())
-    cluster.nodes[1].stop()
-    cluster.nodes[1].start()
+    node.stop()
+    node.slow_apply = restore_seconds
+    node.start()
+    node.slow_apply = 0.0
+
+
+def test_a_large_snapshot_that_is_quick_keeps_the_replay_short(monkeypatch):
+    """Its measured time counts, not its size."""
+    cluster = large_cluster(monkeypatch, assumed_seconds=50)
+    assert [snapshots_after(cluster, 4) for _ in range(2)] == [1, 2]
+
+
+def test_after_a_start_the_time_of_the_restore_stands_for_that_of_a_snapshot(monkeypatch):
+    """A huge state is neither written again after two seconds, nor only after minutes."""
+    cluster = large_cluster(monkeypatch, assumed_seconds=50)
+    restart(cluster, restore_seconds=0.6)
+    assert [snapshots_after(cluster, commands) for commands in (10, 4)] == [0, 1]
+
+
+def test_a_slow_restore_counts_only_as_far_as_the_size_explains_it(monkeypatch):
+    """It may have run a migration, or built an index."""
+    cluster = large_cluster(monkeypatch, assumed_seconds=0.6)
+    restart(cluster, restore_seconds=5.0)
     assert [snapshots_after(cluster, commands) for commands in (11, 3)] == [0, 1]
+
+
+def test_the_restore_of_a_received_snapshot_is_timed_too(monkeypatch):
+    """A new member has never taken one."""
+    cluster = large_cluster(monkeypatch, assumed_seconds=50, members=3)
+    node = cluster.nodes[1]
+    node.stop()
+    leader = cluster.wait_for_leader()
+    cluster.write(cluster.client(at=leader.id))
+    cluster.reply(leader, ForceSnapshot(1))
+    leader.replica.snapshots.retention.release()
+    node.start()
+    cluster.world.run_until(lambda: not node.replica.core.pipeline.is_restoring)
+    node.slow_apply = 0.6
+    cluster.world.run_until(lambda: node.replica.statistics.snapshots.installed and cluster.applied(node))
+    node.slow_apply = 0.0
+    assert [snapshots_after(cluster, commands) for commands in (10, 4)] == [0, 1]
