@@ -121,7 +121,8 @@ def test_a_snapshot_keeps_every_byte_of_long_rows(seed, tmp_path):
             db.execute(f"REPLACE INTO {table} VALUES (?)", [rng.randbytes(size).hex()[:size]])
             db.execute(f"DELETE FROM {table} WHERE length(a) % 40 = ?", [rng.randrange(40)])
         expected = db.execute(contents).fetchall()
-        (tmp_path / "copy").write_bytes(b"".join(freeze(db.filename, str(tmp_path / "spare"), prefers_in_place=False)))
+        chunks = freeze(db.filename, str(tmp_path / "spare"), prefers_in_place=False, on_step=lambda: None)
+        (tmp_path / "copy").write_bytes(b"".join(chunks))
     with closing(open_with_functions(tmp_path / "copy")) as copy:
         assert copy.execute(contents).fetchall() == expected
 

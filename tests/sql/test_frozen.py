@@ -8,6 +8,7 @@ import pytest
 
 from octopii.machine_api.snapshot_options import MAY_CHANGE_CODE
 from octopii.sql import SqliteStateMachine
+from octopii.sql.engine import checkpoints, frozen
 from octopii.sql.messages import Execute, Read, Result, Statement, encode
 from octopii.testing import ManualClock
 
@@ -67,3 +68,60 @@ def test_snapshot_has_the_commits_that_an_older_read_keeps_out_of_the_file(stopp
         reader.execute("BEGIN; SELECT count(*) FROM t").fetchall()
         execute(stopping, "UPDATE t SET mark = 2")
         assert has_marks(b"".join(stopping.snapshot()()), 2800)
+
+
+@pytest.fixture
+def running():
+    machine = SqliteStateMachine()
+    machine.use_clock(ManualClock())
+    execute(machine, "CREATE TABLE t (mark, body)")
+    execute(machine, FILL)
+    return machine
+
+
+def scratch_bytes(machine):
+    return sum(path.stat().st_size for path in Path(machine.scratch_dir).iterdir())
+
+
+def test_a_routine_snapshot_and_its_copy_take_the_space_of_one(running):
+    """The copy shrinks by each chunk that the snapshot gets."""
+    chunks = running.snapshot()()
+    before, written, used = scratch_bytes(running), 0, []
+    for chunk in chunks:
+        written += len(chunk)
+        used.append(scratch_bytes(running) - before + written)
+    assert max(used) == written
+    assert scratch_bytes(running) == before
+
+
+def test_a_routine_snapshot_leaves_out_the_commits_during_its_copy(running):
+    """No checkpoint changes the file while it is copied. Each step is reported, so that a backup goes on waiting."""
+    steps = []
+
+    def on_step():
+        if len(steps) < 2:
+            steps.append(execute(running, "UPDATE t SET mark = mark + 1"))  # enough pages for a checkpoint
+
+    running.clock.octopii_environment.on_snapshot_step = on_step
+    assert has_marks(b"".join(running.snapshot()()), 1500)
+    assert len(steps) == 2
+
+
+def test_a_routine_snapshot_leaves_a_long_log_to_the_other_thread(running, monkeypatch):
+    """Commands would wait for that checkpoint."""
+    monkeypatch.setattr(checkpoints, "MAX_QUICK_PAGES", 10)
+    execute(running, "UPDATE t SET mark = 2 WHERE rowid <= 100")
+    [path] = Path(running.scratch_dir).glob("*.db")
+    before = path.read_bytes()
+    chunks = running.snapshot()()
+    assert path.read_bytes() == before
+    assert has_marks(b"".join(chunks), 1600)
+
+
+def test_a_routine_snapshot_frees_the_log_of_a_huge_transaction(running, monkeypatch):
+    """No later commit has to come for that."""
+    monkeypatch.setattr(frozen, "WAL_FILE_BYTES", 1 << 20)
+    [log] = Path(running.scratch_dir).glob("*-wal")
+    assert log.stat().st_size > frozen.WAL_FILE_BYTES
+    assert has_marks(b"".join(running.snapshot()()), 1500)
+    assert log.stat().st_size == 0

@@ -73,6 +73,8 @@ class Environment:
     create_scratch_dir: Callable[[], str] | None = None
     is_disk_low: Callable[[], bool] = bool
     """Whether the node is short of disk space. That differs between members, so no result may depend on it."""
+    on_snapshot_step: Callable[[], None] = lambda: None
+    """Tells the node of the progress of a restore, or of a snapshot that has no chunk yet. Any thread may call it."""
     skipped_seconds: Callable[[], float] = float
     """By how much `LocalCluster.advance` has put the date ahead of the wall clock. Nothing else sets this."""
     on_warning: Callable[[str], None] | None = None

@@ -161,7 +161,7 @@ class DatabaseFile:
         if is_awaited and self.upload is None and has_few_free_pages(self.path):
             self.trial.end()
             writer.shrink()
-        pages = freeze(self.path, self._new_path(), prefers_in_place=is_awaited)
+        pages = freeze(self.path, self._new_path(), prefers_in_place=is_awaited, on_step=environment.on_snapshot_step)
         upload = () if self.upload is None else self.upload.snapshot(self.upload.size)
         return lambda: chain(pages, upload)
 
@@ -175,6 +175,7 @@ class DatabaseFile:
                 if start and RESTORE.get(environment).is_ahead:
                     os.fsync(file)  # or the system writes gigabytes at once later, and the log's syncs wait for that
                 file.write(pages[start : start + _WRITTEN_BYTES])
+                environment.on_snapshot_step()
         trial = _open_for_writing(path)
 
         self.retire()

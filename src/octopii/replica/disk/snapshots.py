@@ -121,6 +121,10 @@ class StepCounter(msgspec.Struct):
     count: int = 0
     is_in_state_machine: bool = False
 
+    def add(self) -> None:
+        """Count a step that has no chunk."""
+        self.count += 1
+
     def follow(self, steps: Iterable[_Step]) -> Iterator[_Step]:
         """Count the steps of a state machine. An empty chunk is no progress."""
         self.is_in_state_machine = True
@@ -307,7 +311,7 @@ class SnapshotStore:
         manifest = written.manifest
 
         def on_read() -> None:
-            self.steps.count += 1
+            self.steps.add()
             pause()
 
         try:

@@ -8,6 +8,7 @@ decides that by itself.
 import os
 import shutil
 import time
+from collections.abc import Callable
 from contextlib import closing, suppress
 
 import apsw
@@ -23,6 +24,9 @@ FEW_PAGES = 8 * STEP_PAGES
 
 MAX_SECONDS = 1.0
 """Time after which the rest is left for later, because commands wait meanwhile."""
+
+SCAN_STEP_INSTRUCTIONS = 10_000
+"""SQLite's instructions after which the scan of a copy reports progress: those for a few thousand pages."""
 
 _INCREMENTAL = 2
 
@@ -85,14 +89,20 @@ def shrink_copy(path: str) -> None:
                 copy.execute(f"PRAGMA {setting}").fetchall()
 
 
-def clear_overflow_pages(path: str) -> None:
+def clear_overflow_pages(path: str, on_step: Callable[[], None]) -> None:
     """Overwrite the unused bytes after each long row, in a copy that nobody else uses.
 
     SQLite does not clear a free page that it takes for the end of a long row, so the rest may be a deleted row.
     `secure_delete=on` would prevent that, but a DROP would then need as much free space as its table has.
     """
+
+    def go_on() -> bool:
+        on_step()
+        return False
+
     # SQLError: this build of SQLite has no dbstat.
     with open(path, "r+b") as file, closing(apsw.Connection(path)) as copy, suppress(apsw.SQLError):
+        copy.set_progress_handler(go_on, SCAN_STEP_INSTRUCTIONS)
         for offset, size in copy.execute(_UNUSED_OVERFLOW):
             file.seek(offset)
             file.write(bytes(size))

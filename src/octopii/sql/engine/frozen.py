@@ -1,14 +1,22 @@
 """The bytes of a database as of one moment, for a snapshot that another thread writes while transactions go on.
 
 An open read keeps SQLite from moving later commits from its write-ahead log into the file. So if the file has all
-earlier commits, it stays as it is, and can be read in place. Otherwise SQLite copies the state to a second file.
+earlier commits, it stays as it is, and can be read in place. But the log grows for as long as that read lasts, and a
+snapshot is written only as fast as the disk syncs. So a routine snapshot first copies the database to a second file,
+where it can also remove what is left of deleted rows. The copy shrinks as the snapshot grows, so the two together take
+the space of one.
 """
 
-from collections.abc import Iterator
-from contextlib import closing
+import math
+import os
+from collections.abc import Callable, Iterator
+from contextlib import closing, suppress
+from typing import BinaryIO
 
 import apsw
 
+from octopii.sql.engine import checkpoints
+from octopii.sql.engine.database import WAL_FILE_BYTES
 from octopii.sql.engine.free_pages import clear_overflow_pages, count_returnable, shrink_copy
 from octopii.sql.engine.reads import delete_database
 
@@ -18,26 +26,48 @@ COPIED_PAGES = 256
 CHUNK_BYTES = 1 << 20
 
 
-def freeze(path: str, spare_path: str, *, prefers_in_place: bool) -> Iterator[bytes]:
-    """Return the committed state, without free pages. Call this on the thread that commits."""
+def freeze(path: str, spare_path: str, *, prefers_in_place: bool, on_step: Callable[[], None]) -> Iterator[bytes]:
+    """Return the committed state, without free pages. Call this on the thread that commits.
+
+    The first chunk of a copy takes a while. `on_step` is called meanwhile, to show that the work does not hang.
+    """
     source = apsw.Connection(path)
     source.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)  # it may outlast the writer, and be freed on any thread
     source.execute("BEGIN")
     source.execute("SELECT 1 FROM sqlite_schema").fetchall()  # from here on, this connection sees this state
-    if prefers_in_place and not count_returnable(source) and _complete_file(path):
+    if prefers_in_place and not count_returnable(source) and _complete_file(path, math.inf):
         return _read_in_place(source)
-    return _read_copy(source, spare_path)
+    is_complete = _complete_file(path, checkpoints.MAX_QUICK_PAGES)
+    return _read_copy(source, spare_path, on_step, is_complete=is_complete)
 
 
-def _complete_file(path: str) -> bool:
-    """Move all commits into the file. Return False if an older read, or the disk, prevents that."""
-    try:
-        with closing(apsw.Connection(path)) as connection:
-            connection.execute("PRAGMA synchronous=off").fetchall()  # this also opens the log
-            pages, copied = connection.wal_checkpoint()
-    except apsw.Error:
-        return False
-    return pages == copied >= 0
+def _complete_file(path: str, max_pages: float) -> bool:
+    """Move all commits into the file. Return False if they have too many pages, or a read or the disk prevents it."""
+    with suppress(apsw.Error), closing(_open_for_checkpoints(path)) as connection:
+        if checkpoints.IS_SUPPORTED:  # otherwise each commit copies the log, however long it is
+            pages, copied = connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_NOOP)
+            if pages - copied > max_pages:
+                return False
+        pages, copied = connection.wal_checkpoint()
+        return pages == copied >= 0
+    return False
+
+
+def _empty_long_log(path: str) -> None:
+    """Free the space of a huge transaction. The next commit would do that, but the database may be idle."""
+    with suppress(apsw.Error, OSError):  # a transaction, a read or another checkpoint is running, or the file is gone
+        if checkpoints.IS_SUPPORTED and os.path.getsize(f"{path}-wal") > WAL_FILE_BYTES:
+            with closing(_open_for_checkpoints(path)) as connection:
+                pages, copied = connection.wal_checkpoint()  # commands do not wait for this part
+                if pages == copied:
+                    connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
+
+
+def _open_for_checkpoints(path: str) -> apsw.Connection:
+    connection = apsw.Connection(path, flags=apsw.SQLITE_OPEN_READWRITE)
+    connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
+    connection.execute("PRAGMA synchronous=off").fetchall()  # this also opens the log
+    return connection
 
 
 def _read_in_place(source: apsw.Connection) -> Iterator[bytes]:
@@ -51,21 +81,65 @@ def _read_in_place(source: apsw.Connection) -> Iterator[bytes]:
             yield chunk
 
 
-def _read_copy(source: apsw.Connection, path: str) -> Iterator[bytes]:
+def _read_copy(
+    source: apsw.Connection, path: str, on_step: Callable[[], None], *, is_complete: bool
+) -> Iterator[bytes]:
     """Copy the state that `source` sees to a file, yield its bytes, and delete it."""
+    source_path = source.filename
     try:
-        target = apsw.Connection(path)
+        if is_complete:
+            _copy_file(source, path, on_step)
+        else:
+            _copy_pages(source, path, on_step)
+        _empty_long_log(source_path)
+        shrink_copy(path)
+        clear_overflow_pages(path, on_step)
+        yield from _consume(path, on_step)
+    finally:
+        source.close(True)
+        delete_database(path)
+
+
+def _copy_file(source: apsw.Connection, path: str, on_step: Callable[[], None]) -> None:
+    """Copy a file that has all commits, and close `source`. This is several times as fast as `_copy_pages`."""
+    with open(path, "wb") as file:
+        for chunk in _read_in_place(source):
+            file.write(chunk)
+            on_step()
+
+
+def _copy_pages(source: apsw.Connection, path: str, on_step: Callable[[], None]) -> None:
+    """Let SQLite copy the pages from the file and its log, and close `source`."""
+    with closing(source), closing(apsw.Connection(path)) as target:
         target.execute("PRAGMA synchronous=off").fetchall()
         with target.backup("main", source, "main") as backup:
             while not backup.done:
                 backup.step(COPIED_PAGES)
-        target.close()
-        source.close()
-        shrink_copy(path)
-        clear_overflow_pages(path)
-        with open(path, "rb") as file:
-            while chunk := file.read(CHUNK_BYTES):
-                yield chunk
+                on_step()
+
+
+def _consume(path: str, on_step: Callable[[], None]) -> Iterator[bytes]:
+    """Yield the bytes of a file, and free their space meanwhile.
+
+    A file can only be shortened at its end, so the chunks first move to a second file, the last one first.
+    """
+    size, reversed_path = os.path.getsize(path), f"{path}-reversed"
+    sizes = [min(CHUNK_BYTES, size - start) for start in range(0, size, CHUNK_BYTES)]
+    try:
+        with open(path, "r+b") as file, open(reversed_path, "w+b") as reversed_file:
+            for chunk_bytes in reversed(sizes):
+                reversed_file.write(_cut_end(file, chunk_bytes))
+                on_step()
+            for chunk_bytes in sizes:
+                yield _cut_end(reversed_file, chunk_bytes)
     finally:
-        source.close(True)
-        delete_database(path)
+        with suppress(FileNotFoundError):
+            os.unlink(reversed_path)
+
+
+def _cut_end(file: BinaryIO, size: int) -> bytes:
+    """Remove the last bytes of a file, and return them."""
+    start = file.seek(-size, os.SEEK_END)
+    chunk = file.read(size)
+    file.truncate(start)
+    return chunk
