@@ -137,7 +137,7 @@ def test_the_state_machine_is_asked_once_per_tick() -> None:
 
 @pytest.mark.parametrize("uses_scratch_dir", [False, True])
 def test_a_large_state_in_files_is_not_written_again_for_a_few_entries(uses_scratch_dir: bool) -> None:
-    """A new snapshot needs as many bytes of entries as the last one has. A request takes one at any time."""
+    """A new snapshot needs half as many bytes of entries as the last one has. A request takes one at any time."""
     parts = Parts(snapshot_every_entries=2)
     write_snapshot(parts, bytes(100))
     parts.directory.uses_scratch_dir = uses_scratch_dir
@@ -149,4 +149,4 @@ def test_a_large_state_in_files_is_not_written_again_for_a_few_entries(uses_scra
         if parts.outbox.take(None).work:
             taken_at = index
             break
-    assert taken_at == (19 if uses_scratch_dir else 11)
+    assert taken_at == (14 if uses_scratch_dir else 11)

@@ -23,6 +23,8 @@ class SnapshotDownload(msgspec.Struct):
     manifest: SnapshotManifest
     payload: SnapshotPayload
     last_used: float
+    readers: set[Origin] = set()
+    """The clients that have asked for a part, and not for the last one yet."""
 
 
 class SnapshotDownloads:
@@ -44,6 +46,9 @@ class SnapshotDownloads:
         manifest = download.manifest
         position = min(request.position, manifest.size)
         data = download.payload.read(position, min(self._node.config.snapshot_chunk_bytes, manifest.size - position))
+        download.readers = self._present_readers(download) - {origin}
+        if position + len(data) < manifest.size:
+            download.readers.add(origin)
         self._node.outbox.reply(
             origin,
             SnapshotPart(
@@ -64,6 +69,21 @@ class SnapshotDownloads:
             payload = self._node.directory.snapshots.open(newest)
             self._open[newest.index] = SnapshotDownload(newest, payload, self._node.clock.now)
         return self._open.get(index or (newest.index if newest is not None else 0))
+
+    def _present_readers(self, download: SnapshotDownload) -> set[Origin]:
+        return {origin for origin in download.readers if not self._node.connections.has_left(origin)}
+
+    @property
+    def manifests(self) -> list[SnapshotManifest]:
+        """The snapshots that a client is still reading."""
+        return [download.manifest for download in self._open.values() if self._present_readers(download)]
+
+    def close_replaced(self) -> None:
+        """Close the replaced snapshots that no client is reading. A deleted file takes its space while it is open."""
+        newest = self._node.directory.snapshots.newest
+        for index, download in list(self._open.items()):
+            if download.manifest is not newest and not self._present_readers(download):
+                self._close(index)
 
     def _close(self, index: int) -> None:
         self._open.pop(index).payload.close()

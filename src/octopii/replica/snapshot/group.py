@@ -29,12 +29,18 @@ class SnapshotGroup:
         self.snapshotter: Final = Snapshotter(
             node, core.pipeline, core.writer, lambda index, error: self.requests.on_snapshot(index, error), add_terms
         )
-        self.requests: SnapshotRequests = SnapshotRequests(node, core.pipeline, self.snapshotter, numbers)
         self.sender: Final = SnapshotSender(node, numbers, add_terms)
         self.receiver: Final = SnapshotReceiver(node, replaces_state, record)
-        self.retention: Final = Retention(node, core.pipeline, self.sender)
-        self.room: Final = DiskRoom(node, core.pipeline, self.snapshotter, self.receiver, self.retention)
+        self.requests: SnapshotRequests = SnapshotRequests(
+            node, core.pipeline, self.snapshotter, numbers
+        )
         self.downloads: Final = SnapshotDownloads(node)
+        self.retention: Final = Retention(node, core.pipeline, self.sender, self.downloads)
+        self.room: Final = DiskRoom(node, core.pipeline, self.snapshotter, self.receiver, self.retention)
+        self.snapshotter.on_begin = self.receiver.on_begin = self._make_room
+
+    def _make_room(self) -> None:
+        self.retention.make_room(unfinished=self.snapshotter.is_running + self.receiver.is_receiving)
 
     def tick(self) -> None:
         """Retry and expire transfers and requests."""

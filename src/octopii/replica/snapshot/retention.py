@@ -10,6 +10,18 @@ class may not read the new snapshot. It has up to four starting points, each wit
 
 The history only uses disk space that the node can spare. So do the entries for an archive that is late. Those for an
 archive that keeps up always stay: they are gone in a moment, and a gap would hit the deletes that free the disk.
+
+A node with a *large state* in files, such as a database, stays under five times the size of that state:
+
+    its files                                     1
+    the newest snapshot                           1
+    the next one, while it is written             1      `sql/engine/frozen.py` frees its copy meanwhile
+    the log since the newest snapshot             0.5    `LOG_PER_SNAPSHOT_BYTES` in `snapshotter.py`
+    one more thing of the size of the state       1
+
+That last place goes to a replaced snapshot that a member or a backup is still reading, to a snapshot from the leader,
+or to the pages of a huge transaction. The history and the older entries get what these leave. So the history has at
+most one earlier snapshot, which may have to go when the next one begins. The newest snapshot then takes over.
 """
 
 from collections.abc import Callable
@@ -17,6 +29,7 @@ from collections.abc import Callable
 from octopii.replica.apply.work import SnapshotManifest
 from octopii.replica.core.apply_pipeline import ApplyPipeline
 from octopii.replica.core.local_node import LocalNode
+from octopii.replica.snapshot.downloads import SnapshotDownloads
 from octopii.replica.snapshot.snapshot_transfer import SnapshotSender
 
 MAX_HISTORY_INTERVALS = 2
@@ -37,15 +50,28 @@ TAIL_PART = 0.25
 SPARE_SNAPSHOTS = 2
 """The disk needs space for this many further snapshots: the next one, and one from the leader."""
 
+LARGE_STATE_BYTES = 64 << 20
+"""Size of a snapshot from which a state in files is large. The whole history of a smaller one takes little space."""
+
+MAX_DISK_FACTOR = 4.5
+"""The history of a large state ends where the node would use this many times the size of the state.
+
+The rest up to five is for what is written during a snapshot, and for the log's free blocks.
+"""
+
 
 class Retention:
     """Trims the log and deletes snapshots, for one replica; see the module's docstring."""
 
-    def __init__(self, node: LocalNode, pipeline: ApplyPipeline, sender: SnapshotSender) -> None:
+    def __init__(
+        self, node: LocalNode, pipeline: ApplyPipeline, sender: SnapshotSender, downloads: SnapshotDownloads
+    ) -> None:
         self._node = node
         self._pipeline = pipeline
         self._sender = sender
-        self._untrimmed = node.directory.snapshots.newest  # a durable snapshot that may have history before it
+        self._downloads = downloads
+        self._durable = node.directory.snapshots.newest  # the last snapshot that has reached the disk
+        self._untrimmed = self._durable  # that snapshot, if it may have history before it
         self._has_only_backlog = False  # whether the rest of that history has been released
         self.archive_needs: Callable[[bool], int | None] = lambda _: None
         """Gets whether the disk has space to spare. Returns the entry from which to keep the log, if any."""
@@ -53,9 +79,25 @@ class Retention:
     def on_durable(self, manifest: SnapshotManifest, *, is_own: bool, is_routine: bool) -> None:
         """Delete what a new snapshot replaces. One from the leader replaces all: the old state may have diverged."""
         allows_history = not is_routine or self._node.config.log_keep_entries >= MIN_KEEP_ENTRIES
+        self._durable = manifest
+        self._retain(manifest, has_history=is_own and allows_history, unfinished=0)
+
+    def make_room(self, unfinished: int) -> None:
+        """A snapshot begins to be written or received, so this many are `unfinished`. Keep the bound on the disk."""
+        self._downloads.close_replaced()
+        manifest = self._durable
+        if manifest is not None and manifest is self._node.directory.snapshots.newest and self._is_large(manifest):
+            self._retain(manifest, has_history=True, unfinished=unfinished)
+
+    def _is_large(self, manifest: SnapshotManifest) -> bool:
+        return self._node.directory.uses_scratch_dir and manifest.size >= LARGE_STATE_BYTES
+
+    def _retain(self, manifest: SnapshotManifest, *, has_history: bool, unfinished: int) -> None:
         has_space = self._has_space(manifest)
-        starts = self._choose(manifest) if is_own and allows_history and has_space else []
+        starts = self._choose(manifest) if has_history and has_space else []
         keep = self._count_kept_entries(manifest, has_space=has_space)
+        if self._is_large(manifest):
+            starts, keep = self._fit_into_bound(manifest, starts, keep, unfinished)
         self._trim(manifest, starts, self._backlog(has_space), keep, needs_space=not has_space)
 
     def _count_kept_entries(self, manifest: SnapshotManifest, *, has_space: bool) -> int:
@@ -64,14 +106,18 @@ class Retention:
             return 0
         configured = self._node.config.log_keep_entries
         wants_short_log = not configured or configured < MIN_KEEP_ENTRIES
+        tail_bytes = TAIL_PART * manifest.size
+        if configured <= MIN_KEEP_ENTRIES and self._is_large(manifest):
+            # The default number of entries may be many times as large as the state. Only a higher setting always holds.
+            configured = min(configured, self._count_entries(max(tail_bytes, LARGE_STATE_BYTES)))
         if wants_short_log or not has_space:
             return configured
-        return max(configured, self._count_tail(manifest))
+        return max(configured, self._count_entries(tail_bytes))
 
-    def _count_tail(self, manifest: SnapshotManifest) -> int:
-        """Return how many entries of the average size fit into `TAIL_PART` of a snapshot."""
+    def _count_entries(self, size: float) -> int:
+        """Return how many entries of the average size fit into these bytes."""
         store = self._node.directory.store
-        return int(TAIL_PART * manifest.size / max(1, store.size_from(store.last_index())))
+        return int(size / max(1, store.size_from(store.last_index())))
 
     def release(self, *, keeps_backlog: bool = False) -> bool:
         """Delete the history and the kept entries, which may hold deleted data. Return False if there were none.
@@ -125,6 +171,34 @@ class Retention:
             each.index for each in snapshots.earlier if each.code != manifest.code and each.index in starts
         ]
         return sorted({oldest, middle, previous, *of_other_code[-1:]})
+
+    def _fit_into_bound(
+        self, manifest: SnapshotManifest, starts: list[int], keep: int, unfinished: int
+    ) -> tuple[list[int], int]:
+        """Return as much of `starts` and `keep` as a large state can afford. That includes at most one snapshot."""
+        directory = self._node.directory
+        store = directory.store
+        needed = {each.file_name: each.size for each in (manifest, *self._sender.manifests, *self._downloads.manifests)}
+        needed_bytes = directory.measure_scratch() + sum(needed.values()) + unfinished * manifest.size
+
+        def fits(start: int, snapshot: SnapshotManifest = manifest) -> bool:
+            """Whether there is room for a snapshot, and for the log from `start` on."""
+            file_bytes = 0 if snapshot.file_name in needed else snapshot.size
+            log_bytes = store.size_from(max(min(start, manifest.index - keep + 1), store.first_index()))
+            # A state that has shrunk counts with its earlier size. It may have lost its rows by mistake.
+            return needed_bytes + file_bytes + log_bytes <= MAX_DISK_FACTOR * max(manifest.size, snapshot.size)
+
+        # The oldest snapshot leads to the most states. But only that of other code lets the user go back to that code.
+        earlier = [each for each in directory.snapshots.earlier if each.index in starts]
+        of_other_code = [each for each in earlier if each.code != manifest.code]
+        for each in (*of_other_code[-1:], *earlier):
+            if fits(each.index, each):
+                return ([0, each.index] if 0 in starts and fits(0, each) else [each.index]), keep
+        if 0 in starts and fits(0):
+            return [0], keep
+        # While a snapshot is unfinished, the entries since the newest one can serve a member that lags.
+        may_drop_tail = unfinished and self._node.config.log_keep_entries <= MIN_KEEP_ENTRIES
+        return [], (0 if may_drop_tail and not fits(manifest.index) else keep)
 
     def _trim(
         self, manifest: SnapshotManifest, starts: list[int], backlog: list[int], keep: int, *, needs_space: bool
