@@ -75,6 +75,7 @@ from octopii.wire.requests import (
     TIMEOUT,
     Failure,
     FailureKind,
+    FetchSnapshot,
     ForceSnapshot,
 )
 
@@ -335,6 +336,13 @@ class RetryPolicy:
         """Return the exception for a call with a try that is still in flight, or was lost."""
         if pending is not None and pending.runs_user_query:
             text = "timed out before the query had returned"
+        elif isinstance(pending, PendingRequest) and isinstance(pending.template, ForceSnapshot):
+            text = (
+                f"timed out: {pending.address} has reported no progress of the snapshot; check that node, or raise the "
+                "timeout if it runs release 1.8, which reports none"
+            )
+        elif isinstance(pending, PendingRequest) and isinstance(pending.template, FetchSnapshot):
+            text = f"timed out: {pending.address} has not sent the next part of the snapshot; check that node"
         else:
             text = "timed out; the call may have been applied, or may still be"
         endpoints = self._inflight.endpoints

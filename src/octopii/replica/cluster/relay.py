@@ -9,7 +9,7 @@ from octopii.errors import CallTimeout, ConnectionLost, NotApplied, OctopiiError
 from octopii.replica.core.actions import Origin, PeerOrigin
 from octopii.replica.core.forwarded import ForwardedRequests
 from octopii.replica.core.local_node import LocalNode
-from octopii.wire.requests import ForceSnapshot, StatusRequest
+from octopii.wire.requests import ForceSnapshot, Reply, Request, StatusRequest, Throttled
 
 RelayableRequest = StatusRequest | ForceSnapshot
 
@@ -33,10 +33,20 @@ class RequestRelay:
         if (error := self._check(origin, member)) is not None:
             node.refuse(origin, request.request_id, error)
             return
+        self.forwarded.forward(member, origin, msgspec.structs.replace(request, member=0), self._deadline(request))
+
+    def _deadline(self, request: Request) -> float:
+        node = self._node
         deadline = node.clock.now + STATUS_ELECTIONS * node.config.election_timeout
         if isinstance(request, ForceSnapshot):
             deadline += node.deadline(request) - node.clock.now  # the member says best why it has timed out
-        self.forwarded.forward(member, origin, msgspec.structs.replace(request, member=0), deadline)
+        return deadline
+
+    def handle_reply(self, peer: int, reply: Reply) -> None:
+        """Pass on a member's reply. If it reports the progress of a snapshot, the member gets its time again."""
+        if isinstance(reply, Throttled) and (pending := self.forwarded.pending.get(reply.request_id)):
+            pending.deadline = self._deadline(pending.request)
+        self.forwarded.handle_reply(peer, reply)
 
     def _check(self, origin: Origin, member: int) -> OctopiiError | None:
         node = self._node

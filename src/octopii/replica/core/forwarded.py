@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from octopii.replica.core.actions import ActionQueue, Origin
 from octopii.wire.peer_messages import ForwardedRequest
-from octopii.wire.requests import Reply, Request, Unrequested
+from octopii.wire.requests import Reply, Request, Throttled, Unrequested
 
 
 class PendingRequest(msgspec.Struct):
@@ -51,7 +51,8 @@ class ForwardedRequests:
             return
         pending = self.pending.get(reply.request_id)
         if pending is not None and pending.peer == peer:
-            del self.pending[reply.request_id]
+            if not isinstance(reply, Throttled):  # the real reply follows that one
+                del self.pending[reply.request_id]
             self._outbox.reply(pending.origin, replace(reply, request_id=pending.request.request_id))
 
     def take(self, condition: Callable[[PendingRequest], bool]) -> list[PendingRequest]:

@@ -32,7 +32,7 @@ class SnapshotGroup:
         self.sender: Final = SnapshotSender(node, numbers, add_terms)
         self.receiver: Final = SnapshotReceiver(node, replaces_state, record)
         self.requests: SnapshotRequests = SnapshotRequests(
-            node, core.pipeline, self.snapshotter, numbers
+            node, core.pipeline, self.snapshotter, self.receiver, numbers
         )
         self.downloads: Final = SnapshotDownloads(node)
         self.retention: Final = Retention(node, core.pipeline, self.sender, self.downloads)
