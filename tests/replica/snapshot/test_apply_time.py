@@ -2,6 +2,8 @@
 
 import itertools
 
+import pytest
+
 from octopii.replica.snapshot import snapshotter
 from octopii.sim import SimulatedNode
 from octopii.wire.requests import ForceSnapshot
@@ -83,3 +85,23 @@ def test_the_restore_of_a_received_snapshot_is_timed_too(monkeypatch):
     cluster.world.run_until(lambda: node.replica.statistics.snapshots.installed and cluster.applied(node))
     node.slow_apply = 0.0
     assert [snapshots_after(cluster, commands) for commands in (10, 4)] == [0, 1]
+
+
+class Transacting(Journal):
+    """Its query "statement" belongs to a transaction, as the statements of an SQL client do."""
+
+    def query(self, command):
+        self.clock.octopii_environment.query_run.has_run_statement = command == b"statement"
+        return super().query(command)
+
+
+@pytest.mark.parametrize(("query", "snapshots"), [(b"statement", 1), (b"report", 0)])
+def test_the_statements_of_a_transaction_count_like_commands(query, snapshots):
+    """Their commit is quick on the node that has run them already, but a replay runs them again."""
+    cluster = Cluster(1, members=1, state_machine=Transacting)
+    node, client = cluster.nodes[1], cluster.client()
+    node.applier.queries._timer = itertools.count(step=2.0).__next__
+    cluster.wait(client.query(command=query))
+    cluster.write(client)
+    cluster.world.run(0.5)
+    assert node.replica.statistics.snapshots.taken == snapshots
