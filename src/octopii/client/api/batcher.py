@@ -386,18 +386,31 @@ class ThreadSink:
 _ThreadFuture = concurrent.futures.Future[object]
 
 
-def wait_for_result(future: "concurrent.futures.Future[T]", seconds: float, *, grace: float, where: str) -> T:
+def wait_for_result(
+    future: "concurrent.futures.Future[T]",
+    seconds: float,
+    *,
+    grace: float,
+    where: str,
+    find_deadline: Callable[[], float | None] | None = None,
+) -> T:
     """Block until a call in another thread has its result.
 
     That thread ends the call at its deadline. `CallTimeout` after `grace` more seconds means that the thread hangs.
+    If the deadline can move, the wait begins again for as long as `find_deadline` shows that it has moved.
     """
-    try:
-        return future.result(min(max(0.0, seconds) + grace, threading.TIMEOUT_MAX))
-    except concurrent.futures.TimeoutError:
-        if future.done():
-            raise  # the call's own `CallTimeout`, which is also a `TimeoutError`
-        future.cancel()
-        raise CallTimeout(f"{where} did not respond within {seconds:g} s") from None
-    except BaseException:  # for example KeyboardInterrupt: a call that was not sent yet is dropped
-        future.cancel()
-        raise
+    known: float | None = 0.0
+    while True:
+        try:
+            return future.result(min(max(0.0, seconds) + grace, threading.TIMEOUT_MAX))
+        except concurrent.futures.TimeoutError:
+            if future.done():
+                break  # with the call's own `CallTimeout`, which is also a `TimeoutError`, or just in time
+            if find_deadline is None or (deadline := find_deadline()) == known:
+                future.cancel()
+                raise CallTimeout(f"{where} did not respond within {seconds:g} s") from None
+            known = deadline
+        except BaseException:  # for example KeyboardInterrupt: a call that was not sent yet is dropped
+            future.cancel()
+            raise
+    return future.result(0)
