@@ -11,6 +11,7 @@ import pytest
 
 from octopii import BlockingNode, Client, Config, NoLeader, NotApplied, OctopiiNode, OutcomeUnknown, ShuttingDown
 from octopii.machines import KvStateMachine
+from octopii.net.clock import boot_time
 from octopii.node.aio import KernelSync
 from octopii.node.workers import ApplyThread, SyncThreads
 from octopii.replica.apply.applier import Applier
@@ -174,6 +175,27 @@ def test_a_query_that_finds_no_leader_in_time_says_so(tmp_path: Path, consistenc
         with pytest.raises(NoLeader):
             node.query(b"", consistency=consistency, timeout=0.3)
         assert node.query(b"", consistency="stale", timeout=TIMEOUT) == b"0"
+
+
+def test_own_call_reaches_the_replica_with_a_time_after_the_call(tmp_path: Path, monkeypatch) -> None:
+    """The process may be paused at the beginning of a pass. With the earlier time, an old lease would seem valid."""
+    taken_at, seen_at = [], []
+    with BlockingNode(Cluster(tmp_path).config(1), Gate()) as node:
+        driver = node_driver(node)
+        begin, query = driver.local_client.begin, driver.replica.calls.queries.query
+
+        def begin_late(now: float) -> None:
+            begin(now)
+            taken_at.append(boot_time())
+
+        def note_time(*arguments: Any) -> None:
+            seen_at.append(driver.replica.clock.now)
+            query(*arguments)
+
+        monkeypatch.setattr(driver.local_client, "begin", begin_late)
+        monkeypatch.setattr(driver.replica.calls.queries, "query", note_time)
+        node.query(b"", consistency="stale", timeout=TIMEOUT)
+    assert seen_at[0] >= taken_at[0]
 
 
 def test_a_node_whose_directory_disappears(tmp_path: Path) -> None:

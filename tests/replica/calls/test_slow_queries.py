@@ -44,13 +44,13 @@ def test_earlier_deadlines_run_first_and_do_not_wait_for_the_job() -> None:
     assert queries.pending == (0, 0)
 
 
-def test_an_interrupted_query_is_not_repeated_when_the_lease_has_ended() -> None:
-    """The others of its work item are, and their results are not sent before that."""
+def test_lease_that_ends_while_queries_run_holds_back_no_result() -> None:
+    """It was valid when they arrived."""
     parts = Parts()
     queries = Leased(parts.node, parts.pipeline, parts.query_time, iter(range(100)))
-    work = start(parts, queries, Consistency.LEASE, first=10, endless=10)
+    work = start(parts, queries, Consistency.LEASE, first=10, slow=10)
     queries.lease_holds = False
     queries.on_slow_query(work.token, [b"1"], 1, parts.clock.now, notifies=False)
-    queries.on_result(QueryResult(work.token, [b"1", LATE], None))
-    assert parts.outbox.take(None).replies == [("endless", QueryReply(1, [LATE]))]
-    assert [each.commands for each in queries.waiting] == [[b"first"]]
+    assert parts.outbox.take(None).replies == [("first", QueryReply(1, [b"1"]))]
+    queries.on_result(QueryResult(work.token, [b"1", b"2"], None))
+    assert parts.outbox.take(None).replies == [("slow", QueryReply(1, [b"2"]))]
