@@ -4,8 +4,10 @@ import msgspec
 import pytest
 
 from octopii.replica.cluster.peers import UNREACHABLE_SECONDS
+from octopii.replica.core.availability import ApplyStall, Availability, Leadership
 from octopii.replica.core.local_node import MAX_STALLS, LocalClock
 from octopii.sim.nemesis.cluster import node_config
+from octopii.wire.peer_messages import HEALTHY, Diagnosis, Fitness, Resource
 from octopii.wire.requests import ChangeMembership, Done, MemberChange, MemberOperation
 from tests.replica.clusters import Cluster, Node
 
@@ -138,3 +140,20 @@ def test_a_learner_forgets_a_leader_that_it_does_not_hear() -> None:
         cluster.nodes[node_id].kill()
     cluster.world.run(2.0)
     assert learner.replica.status.report()["leader"] == 0
+
+
+@pytest.mark.parametrize(
+    ("is_query", "resource", "blames_host"),
+    [(True, Resource.STATE_MACHINE, False), (True, Resource.DISK, True), (False, Resource.STATE_MACHINE, True)],
+)
+def test_host_is_not_blamed_for_the_sickness_after_a_slow_query(is_query, resource, blames_host) -> None:
+    """A later sickness has another cause."""
+    availability, sick = Availability(Leadership(1), [].append), Diagnosis(Fitness.SICK, resource)
+    availability.set_stall(ApplyStall("", "", "", 3.0, is_query=is_query))
+    availability.set_diagnosis(sick)
+    availability.set_stall(None)
+    assert ("its host" in availability.sick_advice) == blames_host
+    availability.set_diagnosis(HEALTHY)
+    availability.set_stall(None)
+    availability.set_diagnosis(sick)
+    assert "its host" in availability.sick_advice

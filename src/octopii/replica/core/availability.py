@@ -84,6 +84,7 @@ class ApplyStall(msgspec.Struct, frozen=True):
     seconds: float
     needs_restart: bool = False
     """Whether only a restart can end the call. A query is interrupted, and a snapshot just takes its time."""
+    is_query: bool = False
 
 
 class Availability:
@@ -141,6 +142,7 @@ class Availability:
         """Whether so many other voters have no disk space at all that no entry could be committed."""
         self.stall: ApplyStall | None = None
         """Set by the driver while a call of the state machine takes long."""
+        self._has_stalled_in_query = False  # outlasts the stall for as long as the node is sick
         self.diagnosis: Diagnosis = HEALTHY
         """How this node compares with the others; see `octopii.replica.health`."""
         self.is_sick: bool = False
@@ -265,6 +267,21 @@ class Availability:
         """Record how this node compares with the others."""
         self.diagnosis = diagnosis
         self.is_sick = diagnosis.fitness is Fitness.SICK
+
+    def set_stall(self, stall: ApplyStall | None) -> None:
+        """Record which call of the state machine takes long; None if none does."""
+        self.stall = stall
+        if stall is not None:
+            self._has_stalled_in_query = stall.is_query
+        elif not self.is_sick:
+            self._has_stalled_in_query = False
+
+    @property
+    def sick_advice(self) -> str:
+        """What an operator should do while the node is sick."""
+        if self._has_stalled_in_query and self.diagnosis.resource is Resource.STATE_MACHINE:
+            return "a slow query has held up its commands, and it recovers by itself after that query"
+        return "check its host and its load"
 
     def set_no_cluster(self, error: NoCluster | None) -> None:
         """Refuse calls with `error` until the node belongs to a cluster; None once it does."""
