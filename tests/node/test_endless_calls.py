@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from octopii import CallTimeout, Client, NoLeader, TypedStateMachine, command, query
+from octopii import CallTimeout, Client, NoLeader, TypedStateMachine, command, query, sql
 from octopii.client.core.limits import ClientLimits
 from octopii.http.application import missing_to_serve
 from octopii.node import apply_monitor, workers
@@ -249,6 +249,57 @@ def test_a_query_in_c_fails_readiness(quick: LocalCluster) -> None:
     assert "query 'stuck': stuck (" in wait_until_not_ready(node)
     GATE.set()
     wait_until(lambda: not missing_to_serve(node.status), "the node is ready")
+
+
+def test_a_restart_is_advised_when_the_interruption_has_failed(quick: LocalCluster, caplog) -> None:
+    """The log output gets a second warning for that."""
+    with pytest.raises(CallTimeout):
+        quick.leader.call(Book.stuck.options(timeout=0.5))
+    wait_until(lambda: "restart this node" in caplog.text, "the node advises a restart")
+    assert "cannot interrupt the query" in quick.leader.status["warnings"]["stalled"]
+
+
+def test_a_slow_query_is_no_reason_for_a_restart(quick: LocalCluster) -> None:
+    """A class without tables cannot have concurrent queries."""
+    with ThreadPoolExecutor() as pool:
+        pool.submit(quick.leader.call, pages(TIMEOUT), math.inf)
+        text = wait_until_not_ready(quick.leader)
+        GATE.set()
+    assert "split it into shorter queries" in text
+    assert "restart" not in text
+    assert "concurrent" not in text
+
+
+class Ledger(sql.ReplicatedWithTables):
+    """Has an endless statement."""
+
+    schema = ("CREATE TABLE entry (amount)",)
+
+    @query
+    def report(self) -> int:
+        """Stay in SQLite."""
+        endless = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT 1 FROM n) SELECT max(i) FROM n"
+        return self.db.execute(endless).fetchone()[0]
+
+    @command
+    def pay(self) -> None:
+        """Return at once."""
+        self.db.execute("INSERT INTO entry VALUES (1)")
+
+
+def test_a_slow_statement_blames_neither_the_node_nor_its_host(tmp_path: Path, caplog) -> None:
+    """The leader is sick because of it. The warning names the query that would not have held up the payment."""
+    with LocalCluster(Ledger, directory=tmp_path, election_timeout=0.3) as cluster, ThreadPoolExecutor() as pool:
+        node = cluster.leader
+        node.call(Ledger.pay)
+        report = pool.submit(node.call, Ledger.report.options(timeout=DEADLINE_SECONDS))
+        assert "@query(concurrent=True)" in wait_until_not_ready(node)
+        next(each for each in cluster.nodes.values() if each is not node).call(Ledger.pay)
+        wait_until(lambda: "sick" in node.status["warnings"], "the node is sick")
+        assert "interrupted" in str(report.exception())
+        assert "its host" not in node.status["warnings"].get("sick", "")
+    assert "a slow query has held up its commands" in caplog.text
+    assert "restart this node" not in caplog.text
 
 
 def test_an_endless_command_is_recorded_like_a_halt(quick: LocalCluster) -> None:
