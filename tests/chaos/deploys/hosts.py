@@ -3,6 +3,7 @@
 import asyncio
 import subprocess
 import sys
+from itertools import cycle, islice
 from pathlib import Path
 from types import ModuleType
 from typing import Any, NamedTuple
@@ -10,6 +11,7 @@ from typing import Any, NamedTuple
 from tests.chaos.cluster import SETTINGS
 from tests.chaos.deploys import shop
 from tests.chaos.nemesis import RECOVERY_SECONDS, info_of
+from tests.sql.tables.new_scripts import KINDS, numbered
 from tests.support.processes import ProcessCluster, Server, toml
 from tests.support.waiting import eventually
 
@@ -23,20 +25,28 @@ OCTOPII = [sys.executable, "-c", f"{QUICK_SETTLING}; from octopii.cli import mai
 
 
 class Release(NamedTuple):
-    """A version of `shop.py`. A release cannot load the state of a release with a higher `snapshot_version`."""
+    """A version of `shop.py`. A release cannot load the state of a release with a higher `snapshot_version`.
+
+    The same goes for more `scripts`, which only a class with tables gets.
+    """
 
     number: int = 0
     snapshot_version: int = 1
+    scripts: int = 0
 
     def __str__(self) -> str:
-        return f"release {self.number}" + " with the migration" * (self.snapshot_version > 1)
+        scripts = f" ({self.scripts} new scripts)" if self.scripts else ""
+        return f"release {self.number}{scripts}" + " with the migration" * (self.snapshot_version > 1)
 
     def install(self, directory: Path, program: ModuleType = shop) -> Path:
         """Write the source below a directory, and return the directory of this release."""
         source = Path(program.__file__).read_text(encoding="utf-8")
         source = source.replace("\nRELEASE = 0\n", f"\nRELEASE = {self.number}\n")
         source = source.replace("\nSNAPSHOT_VERSION = 1\n", f"\nSNAPSHOT_VERSION = {self.snapshot_version}\n")
-        home = directory / f"release-{self.number}-{self.snapshot_version}"
+        if self.scripts:
+            schema = f"(TABLES, *{numbered(islice(cycle(KINDS), self.scripts))!r})"
+            source = source.replace("(TABLES, NEW_COLUMN)[:SNAPSHOT_VERSION]", schema)
+        home = directory / f"release-{self.number}-{self.snapshot_version}-{self.scripts}"
         if not home.exists():
             home.mkdir()
             (home / "shop.py").write_text(source, encoding="utf-8")

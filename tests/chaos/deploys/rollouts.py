@@ -85,17 +85,24 @@ def rounds(rng: random.Random) -> Iterator[Round]:
 
 
 class Operator:
-    """Carries out rounds. `events` counts the kills, and the advice that was followed."""
+    """Carries out rounds. `events` counts the kills, and the advice that was followed.
 
-    def __init__(self, hosts: Hosts, events: Counter[str], say: Callable[[str], None]) -> None:
+    With `adds_scripts`, the releases of every second round have two more scripts.
+    """
+
+    def __init__(
+        self, hosts: Hosts, events: Counter[str], say: Callable[[str], None], *, adds_scripts: bool = False
+    ) -> None:
         self._hosts, self._events, self._say = hosts, events, say
+        self._adds_scripts = adds_scripts
         self.release = self._previous = hosts.installed[1]
         """The release that all nodes shall run."""
 
     async def play(self, plan: Round) -> None:
         """Carry out a round, until all nodes serve with one release. Raises `NotRecovered`."""
         before, version = self.release, 1 + (plan.number >= MIGRATION_ROUND)
-        new, other = Release(2 * plan.number, version), Release(2 * plan.number + 1, version)
+        scripts = plan.number + plan.number % 2 if self._adds_scripts else 0
+        new, other = Release(2 * plan.number, version, scripts), Release(2 * plan.number + 1, version, scripts)
         killer = asyncio.ensure_future(self._kill_at_moment(plan))
         try:
             if plan.kind == "aborted deploy":
@@ -162,11 +169,13 @@ class Operator:
 
     def _with_migration(self, node_id: int) -> Release:
         """Return the release for a node that cannot load the state: keep the migration, and revert only the logic."""
-        newest = max(release.snapshot_version for release in self._hosts.programs.values())
-        if self._hosts.installed[node_id].snapshot_version >= newest:
+        version = max(release.snapshot_version for release in self._hosts.programs.values())
+        scripts = max(release.scripts for release in self._hosts.programs.values())
+        installed = self._hosts.installed[node_id]
+        if installed.snapshot_version >= version and installed.scripts >= scripts:
             raise NotRecovered(f"node {node_id} cannot load a state that its release should read")
         self._note("advice: keep the migration")
-        return self.release._replace(snapshot_version=newest)
+        return self.release._replace(snapshot_version=version, scripts=scripts)
 
     async def _follow_advice(self, statuses: dict[int, dict[str, Any]], plan: Round) -> bool:
         """Act as "If a rollout stops" says. Returns whether there was anything to do."""

@@ -1,5 +1,7 @@
 """A class with tables under kills, full disks and deploys, and then a cluster that is restored from its archive.
 
+The deploys add scripts, and the network between the nodes fails meanwhile.
+
 Its commands fail at each step, catch errors and call each other, beside SQL clients. Fields, rows and jobs must agree
 with each other and with every result.
 """
@@ -13,10 +15,12 @@ from octopii import ApplyFailed, Client, CommandError, NotApplied, OutcomeUnknow
 from octopii.replica.deploy.phases import Phase
 from tests.chaos.clients import CALL_SECONDS
 from tests.chaos.deploys.hosts import Hosts, Release
+from tests.chaos.deploys.network_faults import NetworkFaults
 from tests.chaos.deploys.rollouts import Operator, rounds
 from tests.chaos.deploys.run import MIN_ROUNDS, DeployReport, caught_up, run_scenario
 from tests.chaos.disks import SmallDisk, may_mount
 from tests.chaos.nemesis import RECOVERY_SECONDS
+from tests.chaos.proxy import ProxyNetwork
 from tests.sql.tables import depot
 from tests.sql.tables.deliveries import Deliveries, check_contents, job_keys
 from tests.sql.tables.depot import Depot
@@ -42,11 +46,21 @@ async def tables(*, minutes, seed, say, keep=None):
 
 
 class DepotHosts(Hosts):
-    """The nodes run releases of `depot.py`. Those in `disks` have their data there."""
+    """The nodes run releases of `depot.py`. Those in `disks` have their data there.
+
+    Call `attach` before they start.
+    """
 
     def __init__(self, *arguments):
         super().__init__(*arguments)
         self.disks = {}
+        self.network = None
+
+    async def attach(self, network):
+        self.network = network
+        for node_id in self.addresses:
+            await network.attach(node_id)
+            self.addresses[node_id] = network.address(node_id)
 
     def install(self, node_id):
         return self.installed[node_id].install(self.directory, depot)
@@ -54,6 +68,8 @@ class DepotHosts(Hosts):
     def command(self, node_id):
         command = super().command(node_id)
         command[command.index("--state-machine") + 1] = "shop:Depot"
+        command[command.index("--bind") + 1] = self.network.bind_address(node_id)
+        command += ["--advertise", self.addresses[node_id]]
         if node_id in self.disks:
             command[command.index("--data-dir") + 1] = str(self.disks[node_id].directory / "node")
         return command
@@ -92,6 +108,10 @@ class Scenario:
         check_contents(contents)
         self._workload.check_results(contents, self._results)
         self._count_events(hosts, contents)
+        async with sql.connect_async(client, autocommit=True) as db:
+            (scripts,) = await (await db.execute("SELECT count(*) - 1 FROM octopii_schema")).fetchone()
+        assert scripts == hosts.installed[1].scripts, f"{hosts.installed[1]} has run {scripts} new scripts"
+        self._report.events["new scripts that have run"] = scripts
         await self._compare(hosts, contents)
 
         await hosts.wait_for_archive(await client.read_index())
@@ -105,6 +125,9 @@ class Scenario:
         for node_id in hosts.addresses if has_small_disks else ():
             hosts.disks[node_id] = SmallDisk(hosts.directory / f"disk-{node_id}")
             self._stack.callback(hosts.disks[node_id].close)
+        network = ProxyNetwork(random.Random(f"packets {self._report.seed}"))
+        self._stack.push_async_callback(network.close)
+        await hosts.attach(network)
         self._stack.callback(hosts.kill)
         self.clusters.append(hosts.directory)
         await hosts.start_and_wait()
@@ -112,12 +135,15 @@ class Scenario:
 
     async def _write_under_faults(self, hosts):
         began = time.monotonic()
-        operator = Operator(hosts, self._report.events, self._say)
+        operator = Operator(hosts, self._report.events, self._say, adds_scripts=True)
+        rng = random.Random(f"network {self._report.seed}")
+        network_faults = NetworkFaults(hosts.network, rng, self._report.events, self._say)
         callers = [asyncio.ensure_future(self._call(hosts.all_addresses)) for _ in range(CALLERS)]
         try:
             for plan in rounds(random.Random(self._report.seed)):
                 self._say(f"round {plan.number}: {plan}")
-                await operator.play(plan)
+                async with network_faults.happening():
+                    await operator.play(plan)
                 self._report.events[f"rounds: {plan.kind}"] += 1
                 await self._wait_for_results()
                 if hosts.disks:

@@ -18,4 +18,6 @@ def test_class_with_tables_loses_nothing_under_kills_full_disks_and_deploys():
     assert report.passed, text
     assert report.events["holds after a pre-copy"] > 0, text
     assert report.events["compactions that have written rows"] > 0, text
+    assert report.events["new scripts that have run"] > 0, text
+    assert any(event.startswith("network faults") for event in report.events), text
     assert report.events["restores of the newest state"] == 1, text
