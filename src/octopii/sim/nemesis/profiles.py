@@ -96,6 +96,8 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
     """Whether disks are fast, and each fault comes at the end of a burst of commands."""
     has_sick_minority: bool = False
     """Whether a minority gets faults of `SICK_KINDS` in a single round. Each kind in `rates` then happens once."""
+    migrates: bool = False
+    """Whether each rollout brings a later version of the state machine, while there is one."""
     restart_delay: tuple[float, float] = (0.05, 2.5)
     """Seconds (minimum, maximum) until a stopped node is restarted."""
     corrupts_tail: bool = False
@@ -109,6 +111,23 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
 def _scaled(rates: dict[str, float], factor: float) -> dict[str, float]:
     return {kind: rate * factor for kind, rate in rates.items()}
 
+
+_ROLLOUTS = Profile(
+    summary="rolling deploys without a pause, aborted or taken back, while nodes, links and members change",
+    rates={"rollout": 16.0, "rollback": 8.0, "all replaced": 6.0, "crash": 4.0, "kill": 4.0, "crash of all": 2.0}
+    | {"crash at an operation": 6.0, "crash at a message": 4.0, "restart": 3.0, "pause": 2.0}
+    | {"fault in a switch": 15.0}
+    | {"cut link": 4.0, "isolated node": 4.0, "isolated leader": 4.0, "split": 2.0, "slow link": 3.0}
+    | {"slow apply": 4.0, "slow disk": 4.0, "snapshot": 3.0, "snapshot sent": 2.0, "leader transfer": 4.0}
+    | {"learner added": 4.0, "member added": 2.0, "member removed": 3.0, "member left running": 1.0},
+    sizes=(1, 2, 3, 3, 3, 4, 5),
+    loss=0.03,
+    breaks=0.001,
+    restart_delay=(0.02, 0.8),
+    local_clients=True,
+    stale_share=0.4,
+    settings={"rolling_deploys": True, "digest_interval": 0.5},
+)
 
 PROFILES: dict[str, Profile] = {
     "calm": Profile(summary="no faults", rates=MAINTENANCE, keeps_leader=True),
@@ -243,21 +262,9 @@ PROFILES: dict[str, Profile] = {
         restart_delay=(0.05, 1.0),
         settings={"rolling_deploys": False},
     ),
-    "rollouts": Profile(
-        summary="rolling deploys without a pause, aborted or taken back, while nodes, links and members change",
-        rates={"rollout": 16.0, "rollback": 8.0, "all replaced": 6.0, "crash": 4.0, "kill": 4.0, "crash of all": 2.0}
-        | {"crash at an operation": 6.0, "crash at a message": 4.0, "restart": 3.0, "pause": 2.0}
-        | {"fault in a switch": 15.0}
-        | {"cut link": 4.0, "isolated node": 4.0, "isolated leader": 4.0, "split": 2.0, "slow link": 3.0}
-        | {"slow apply": 4.0, "slow disk": 4.0, "snapshot": 3.0, "snapshot sent": 2.0, "leader transfer": 4.0}
-        | {"learner added": 4.0, "member added": 2.0, "member removed": 3.0, "member left running": 1.0},
-        sizes=(1, 2, 3, 3, 3, 4, 5),
-        loss=0.03,
-        breaks=0.001,
-        restart_delay=(0.02, 0.8),
-        local_clients=True,
-        stale_share=0.4,
-        settings={"rolling_deploys": True, "digest_interval": 0.5},
+    "rollouts": _ROLLOUTS,
+    "migrations": msgspec.structs.replace(
+        _ROLLOUTS, summary="the same, but the deploys migrate the state, or add scripts to its tables", migrates=True
     ),
     "high latency": Profile(
         summary="round-trip times of up to one second between nodes, and leaders that crash",

@@ -3,6 +3,9 @@
 A fault only chooses the program that all nodes shall run. One operator works towards the latest choice, so a second
 fault aborts a rollout, or brings in a third program. The operator restarts one node at a time and waits until it is
 ready, but sometimes kills it or does not wait. When the cluster says that it waits, the operator does what it says.
+
+In a profile that `migrates`, new programs have later versions of the state machine. An earlier version cannot load their
+state, so a rollback that comes after the switch keeps the migration, and reverts only the logic.
 """
 
 import random
@@ -14,7 +17,7 @@ from octopii.sim.checks.invariants import Checker
 from octopii.sim.nemesis.cluster import Cluster, OperatorTask
 from octopii.sim.nemesis.network_faults import SKIPPED, EndFault, fault_rng, no_end
 from octopii.sim.nemesis.plan import Fault
-from octopii.sim.world.node import Release, SimulatedNode, is_same_behavior
+from octopii.sim.world.node import VERSION_MARK, Release, SimulatedNode, is_same_behavior, version_from_code
 
 POLL_SECONDS = 0.05
 PATIENCE_SECONDS = (0.0, 0.5, 4.0, 4.0, 4.0)
@@ -23,6 +26,9 @@ PATIENCE_SECONDS = (0.0, 0.5, 4.0, 4.0, 4.0)
 KILL_SHARE = 0.25
 HARMLESS_SHARE = 0.2
 """Share of the runs in which no edit changes what commands do. Only in these may the operator accept a replay."""
+
+TWO_VERSIONS_SHARE = 0.3
+"""Share of the rollouts that bring two migrations at once."""
 
 STOP_SPREAD_SECONDS = 0.3
 """Time within which all nodes are stopped. The last ones still get commands, which nobody answers."""
@@ -56,6 +62,9 @@ def _stop(node: SimulatedNode) -> None:
 
 
 def _new_release(cluster: Cluster, fault: Fault) -> Release:
+    if cluster.plan.profile.migrates:
+        version = version_from_code(cluster.release.code) + (2 if fault.pick < TWO_VERSIONS_SHARE else 1)
+        return Release(f"{fault.number + 1}{VERSION_MARK}{min(version, len(cluster.state_machine_factories) - 1)}")
     is_harmless = random.Random(f"edits {cluster.plan.seed}").random() < HARMLESS_SHARE
     return Release(f"0f{fault.number}" if is_harmless else f"{fault.number + 1}")
 
@@ -83,6 +92,7 @@ def _operate(cluster: Cluster, rng: random.Random, delay: float) -> OperatorTask
         yield from _follow_readiness(cluster, rng)
     while not is_deployed(cluster):
         yield POLL_SECONDS
+        _keep_migration(cluster)
         outdated = [node for node in cluster.nodes.values() if _is_outdated(node, cluster.release)]
         if waiting := next((node for node in cluster.running if _asks_for_help(node)), None):
             yield from _help(cluster, waiting, rng)
@@ -90,6 +100,12 @@ def _operate(cluster: Cluster, rng: random.Random, delay: float) -> OperatorTask
             kills, patience = rng.random() < KILL_SHARE, rng.choice(PATIENCE_SECONDS)
             yield from _restart(cluster, rng.choice(outdated), cluster.release, kills=kills, patience=patience)
     cluster.is_deploying = False
+
+
+def _keep_migration(cluster: Cluster) -> None:
+    code, active = cluster.release.code, version_from_code(_programs(cluster)[-1])
+    if version_from_code(code) < active:
+        cluster.release = Release(f"{code.partition(VERSION_MARK)[0]}{VERSION_MARK}{active}")
 
 
 def _follow_readiness(cluster: Cluster, rng: random.Random) -> OperatorTask:

@@ -1,0 +1,50 @@
+"""A class with tables in the profile `migrations`: its deploys add scripts, under all faults of a rollout.
+
+The members have to have the rows of the reference, which runs each script on a snapshot of the entry with the switch.
+"""
+
+import random
+
+import pytest
+
+from octopii.replica.deploy.phases import Phase
+from octopii.sim import Simulation, SimulationFailed
+from octopii.sql.tables import database
+from tests.replica.deploy.depots import depot
+from tests.sql.tables.deliveries import Deliveries
+from tests.sql.tables.depot import TABLES
+from tests.sql.tables.new_scripts import KINDS, REWRITE, numbered
+
+RELEASES = 10
+SEEDS = 20
+SHORT = {"members": 3, "seconds": 6}
+
+
+def simulate(seed, kinds=KINDS, **plan):
+    """Run a seed, which also chooses the order of the scripts. Return its report."""
+    scripts = numbered(random.Random(f"scripts {seed}").choices(kinds, k=RELEASES))
+    releases = tuple(depot(number, (TABLES, *scripts[:number])) for number in range(RELEASES))
+    simulation = Simulation(releases[0], workload=Deliveries, seed=seed, profile="migrations", **plan)
+    simulation.factories = releases
+    return simulation.run()
+
+
+@pytest.mark.integration
+def test_deploys_with_new_scripts_lose_nothing(caplog):
+    """The runs pass all checks, up to the first with a hold after a pre-copy."""
+    caplog.set_level("INFO", "octopii")
+    assert any(simulate(seed, **SHORT) and Phase.CAUGHT_UP.value in caplog.text for seed in range(SEEDS))
+
+
+@pytest.mark.heavy
+def test_new_scripts_lose_nothing_with_new_seeds(sweep):
+    """The same in whole runs."""
+    sweep(simulate)
+
+
+@pytest.mark.heavy
+def test_a_run_finds_a_script_that_runs_too_early(monkeypatch):
+    """It misses the rows that arrive during the pre-copy."""
+    monkeypatch.setattr(database, "count_ahead", lambda scripts, _read: len(scripts))
+    with pytest.raises(SimulationFailed, match="state-machine safety"):
+        all(simulate(seed, [REWRITE], **SHORT) for seed in range(SEEDS))
