@@ -4,12 +4,14 @@ The members have to have the rows of the reference, which runs each script on a 
 """
 
 import random
+from unittest import mock
 
 import pytest
 
 from octopii.replica.deploy.phases import Phase
 from octopii.sim import Simulation, SimulationFailed
-from octopii.sql.tables import database
+from octopii.sql.tables import schema
+from octopii.sql.tables.database import Tables
 from tests.replica.deploy.depots import depot
 from tests.sql.tables.deliveries import Deliveries
 from tests.sql.tables.depot import TABLES
@@ -43,8 +45,17 @@ def test_new_scripts_lose_nothing_with_new_seeds(sweep):
 
 
 @pytest.mark.heavy
-def test_a_run_finds_a_script_that_runs_too_early(monkeypatch):
-    """It misses the rows that arrive during the pre-copy."""
-    monkeypatch.setattr(database, "count_ahead", lambda scripts, _read: len(scripts))
-    with pytest.raises(SimulationFailed, match="state-machine safety"):
+def test_a_run_finds_a_hold_that_rewrites_too_few_rows(monkeypatch):
+    """All members that have pre-copied make the same mistake, and no result shows it."""
+    run_due_scripts, run = Tables.run_due_scripts, schema._run
+
+    def miss_a_row(writes, sql, *parameters):
+        return run(writes, sql.replace("= id +", "= nullif(id, 1) +"), *parameters)
+
+    def run_wrongly(tables):
+        with mock.patch.object(schema, "_run", miss_a_row):
+            run_due_scripts(tables)
+
+    monkeypatch.setattr(Tables, "run_due_scripts", run_wrongly)
+    with pytest.raises(SimulationFailed, match="the reference and node . differ"):
         all(simulate(seed, [REWRITE], **SHORT) for seed in range(SEEDS))

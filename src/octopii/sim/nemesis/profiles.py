@@ -264,7 +264,10 @@ PROFILES: dict[str, Profile] = {
     ),
     "rollouts": _ROLLOUTS,
     "migrations": msgspec.structs.replace(
-        _ROLLOUTS, summary="the same, but the deploys migrate the state, or add scripts to its tables", migrates=True
+        _ROLLOUTS,
+        summary="the faults of rollouts, with deploys that migrate the state or add scripts to its tables",
+        sizes=(1, 2, 3, 3, 3, 3, 3, 5),  # most have room for a pre-copy
+        migrates=True,
     ),
     "high latency": Profile(
         summary="round-trip times of up to one second between nodes, and leaders that crash",

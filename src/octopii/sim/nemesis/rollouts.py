@@ -4,8 +4,8 @@ A fault only chooses the program that all nodes shall run. One operator works to
 fault aborts a rollout, or brings in a third program. The operator restarts one node at a time and waits until it is
 ready, but sometimes kills it or does not wait. When the cluster says that it waits, the operator does what it says.
 
-In a profile that `migrates`, new programs have later versions of the state machine. An earlier version cannot load their
-state, so a rollback that comes after the switch keeps the migration, and reverts only the logic.
+In a profile that `migrates`, new programs have later versions of the state machine. An earlier version cannot load
+their state, so a rollback that comes after the switch keeps the migration, and reverts only the logic.
 """
 
 import random
