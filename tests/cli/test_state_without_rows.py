@@ -13,8 +13,9 @@ from octopii.cli.backup import download_snapshot, new_file
 from octopii.machines import CompositeStateMachine, KvStateMachine, ShardedStateMachine
 from octopii.replica.apply import field_queries
 from octopii.replica.apply.applier import Applier
-from octopii.replica.apply.work import ObserveWork
+from octopii.replica.apply.work import ObserveWork, QueryWork
 from octopii.sql.database_file import DatabaseFile
+from octopii.typed.call_marks import checked_head
 from octopii.version import FIELDS_QUERY_VERSION
 from octopii.wire.access import ClientRole, check_role
 from octopii.wire.fields import FIELDS_QUERY, FieldsPage, encode_fields_query
@@ -199,3 +200,11 @@ def test_the_fields_cannot_be_observed():
     runner = Applier(Counted(), timer=float).queries
     (result,) = runner.observe(ObserveWork([FIRST_PAGE], 1.0, True)).results
     assert "not a query of the store" in repr(result)
+
+
+def test_a_description_of_types_does_not_hide_the_query_from_the_check_of_roles():
+    """The node leaves out such a description before it runs a typed query."""
+    described = checked_head(b"types") + FIRST_PAGE
+    assert check_role(StoreQuery(1, Consistency.STALE, [described]), ClientRole.READ, "web", lambda _: False) is None
+    runner = Applier(Sales(), timer=float).queries
+    assert "not a query of the store" in repr(runner.query(QueryWork(1, [described], for_store=True)).results)
