@@ -40,7 +40,8 @@ class CommandEffects:
 
     # What it takes to repeat a command.
     commits: list[int | None] | None = None
-    """While a pre-copy compares a command: the `RowChanges.ordered` of each SQL commit, or None if that lacks some."""
+    """While a pre-copy compares a command: the `RowChanges.ordered` of each SQL commit, or None if that lacks some.
+    A hash of the counters of AUTOINCREMENT follows each commit of a class with tables."""
     transactions: list[tuple[object, bytes]] | None = None
     """At the same time: pairs of a database and the encoded statements that a typed command has committed to it."""
     lock_reads: int = 0

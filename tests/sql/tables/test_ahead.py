@@ -14,6 +14,8 @@ TABLES = """
     CREATE TABLE empty (id);
     CREATE TABLE exact (id INTEGER) STRICT;
     CREATE TABLE pair (one, two, PRIMARY KEY (one)) WITHOUT ROWID;
+    CREATE TABLE ticket (id INTEGER PRIMARY KEY AUTOINCREMENT, holder UNIQUE);
+    INSERT INTO ticket (holder) VALUES ('taken');
     CREATE INDEX old ON archive (name);
     CREATE VIEW broken AS SELECT * FROM absent;
     INSERT INTO item VALUES (1, 'first');
@@ -23,6 +25,8 @@ TABLES = """
 INDEX = "CREATE INDEX by_name ON item (name)"
 COLUMN = "ALTER TABLE item ADD price DEFAULT 5"
 BACKFILL = "UPDATE item SET name = upper(name)"
+TAKEN_TICKET = "INSERT INTO ticket (holder) VALUES ('taken') ON CONFLICT DO NOTHING"
+"""It changes no row, but uses up an id."""
 
 
 def shop(*scripts):
@@ -31,7 +35,8 @@ def shop(*scripts):
 
         @command
         def run(self, text: str) -> None:
-            self.db.execute(text)
+            for statement in text.split(";"):
+                self.db.execute(statement)
 
     machine = Shop()
     machine.use_clock(ManualClock())
@@ -102,6 +107,7 @@ def repeat(text, script):
         ("UPDATE pair SET one = 3", "ALTER TABLE pair ADD three DEFAULT 3"),
         ("DELETE FROM pair WHERE one = 1", "ALTER TABLE pair ADD three DEFAULT 3"),
         ("INSERT INTO empty VALUES (1)", "ALTER TABLE empty ADD note"),
+        (TAKEN_TICKET, "CREATE TABLE new (id INTEGER PRIMARY KEY AUTOINCREMENT)"),
     ],
 )
 def test_write_after_a_new_column_gives_the_rows_of_the_other_order(text, script):
@@ -121,6 +127,7 @@ def test_write_after_a_new_column_gives_the_rows_of_the_other_order(text, script
         ("INSERT INTO item (name) VALUES ('first')", "CREATE UNIQUE INDEX one ON item (name)"),
         ("REPLACE INTO item (name) VALUES ('first')", "CREATE UNIQUE INDEX one ON item (name)"),
         ("INSERT INTO empty VALUES (1)", "ALTER TABLE empty ADD at DEFAULT CURRENT_TIME"),
+        (f"{TAKEN_TICKET}; {BACKFILL}", "ALTER TABLE ticket ADD seat CHECK (id < 2)"),
     ],
 )
 def test_write_that_a_script_would_change_counts_as_different(text, script):

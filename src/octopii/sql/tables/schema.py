@@ -10,8 +10,11 @@ members compare as they compare a migrated field.
 """
 
 from collections.abc import Sequence
+from contextlib import suppress
 from itertools import pairwise
 from typing import Final
+
+from xxhash import xxh3_64_intdigest
 
 from octopii.sql.engine.database import Database
 from octopii.sql.engine.vfs import HOST
@@ -26,6 +29,7 @@ _CREATE_SCRIPTS: Final = (
 _READ_SCRIPTS: Final = "SELECT script FROM octopii_schema ORDER BY number"
 _ADD_SCRIPT: Final = "INSERT INTO octopii_schema VALUES (?, ?, ?)"
 _READ_HASHES: Final = "SELECT rows_hash FROM octopii_schema"
+_READ_SEQUENCES: Final = "SELECT name, seq FROM sqlite_sequence ORDER BY rowid"
 
 _HASH_MASK: Final = (1 << 63) - 1
 """SQLite's integers have a sign."""
@@ -75,11 +79,20 @@ def hash_of_scripts(database: Database) -> int:
     return sum(value for (value,) in read_rows(database, _READ_HASHES) if isinstance(value, int))
 
 
+def hash_of_sequences(database: Database) -> int:
+    """Return a hash of the counters of AUTOINCREMENT. SQLite does not report them as changed rows."""
+    rows: list[Row] = []
+    with suppress(_ScriptError):  # no table has that keyword
+        rows = read_rows(database, _READ_SEQUENCES)
+    return xxh3_64_intdigest(ascii(rows).encode())
+
+
 def read_rows(database: Database, sql: str) -> list[Row]:
-    """Run a query of our own, between two scripts."""
-    rows = _run(OpenWrites(database, time=0.0, seed=0), sql)
-    database.roll_back()
-    return rows
+    """Run a query of our own, between two transactions."""
+    try:
+        return _run(OpenWrites(database, time=0.0, seed=0), sql)
+    finally:
+        database.roll_back()
 
 
 def _require_unchanged(owner: str, schema: Sequence[str], applied: list[str]) -> None:
