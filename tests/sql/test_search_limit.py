@@ -18,6 +18,7 @@ from tests.sql.tables.ledger import variant
 DIFFERENT = [f"w{number}x" for number in range(2000)]
 ARTICLE = "the fox " * 400 + " ".join(DIFFERENT)
 REPEATED = "the " * 2000
+TEN_TIMES = "the " * 10
 SEARCHES = {
     "rank": "SELECT rowid FROM t WHERE t MATCH ? ORDER BY rank",
     "bm25": "SELECT BM25(t, 2.0) FROM t(?)",
@@ -44,7 +45,7 @@ def assert_refused(reply):
 def low_limit(monkeypatch):
     """Return a search that exceeds the limit, and is quick nevertheless."""
     monkeypatch.setattr(search_limit, "MAX_RANK_WORK", 10 * 10 * 400 - 1)
-    return "the " * 10
+    return TEN_TIMES
 
 
 @pytest.mark.parametrize("function", SEARCHES)
@@ -99,6 +100,37 @@ def test_a_text_in_the_statement_is_checked(low_limit):
 def test_a_long_text_need_not_be_a_search():
     sql = "SELECT rowid FROM t('fox') WHERE a != ? ORDER BY rank"
     assert len(read(with_article(), sql, "No, this is not a search: it has commas, and a colon.").rows) == 2
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "SELECT rowid FROM t('fox') WHERE a != ? ORDER BY rank",
+        "SELECT ?, rank FROM t WHERE t MATCH 'fox'",
+        "SELECT rank FROM t WHERE t MATCH lower('fox') AND a != ?",
+        "SELECT rank FROM (SELECT rank, a FROM t WHERE t = 'fox') AS found JOIN (SELECT ? AS other)",
+        "INSERT INTO t (a) SELECT ? FROM t('fox') ORDER BY rank LIMIT 1",
+    ],
+)
+def test_only_the_search_text_is_searched_for(low_limit, sql):
+    """FTS5 would take minutes to parse a document of many different words, and nothing could stop it."""
+    ledger = variant(f"CREATE VIRTUAL TABLE t USING fts5(a); INSERT INTO t VALUES ('{ARTICLE}')")()
+    cursor = ledger.db.execute(sql, [low_limit])
+    assert cursor.fetchall() or cursor.rowcount == 1
+
+
+@pytest.mark.parametrize(
+    ("search", "parameters"),
+    [
+        ("t WHERE ? AND a MATCH trim(?, ' ') || ''", [1, TEN_TIMES]),
+        ("t WHERE ?2 AND t == ?1", [TEN_TIMES, 1]),
+        ("t WHERE ?2 AND t IN (?)", [0, 1, TEN_TIMES]),
+        ("t WHERE :one AND :one AND match(:text, t)", [1, TEN_TIMES]),
+        ("t AS found WHERE :one AND found.t IS (SELECT @text WHERE 1)", {"text": TEN_TIMES, "one": 1}),
+    ],
+)
+def test_the_search_text_is_found_among_the_parameters(low_limit, search, parameters):
+    assert_refused(with_article().query(Read(Statement(f"SELECT rank FROM {search}", [parameters]))))
 
 
 def test_a_text_can_be_inserted_into_a_column_with_the_name_of_a_function(low_limit):

@@ -10,6 +10,7 @@ that only counts. The decision depends on the statement and the rows, and never 
 
 import re
 from collections import Counter
+from collections.abc import Iterator
 from contextlib import suppress
 from itertools import islice, pairwise
 from typing import Any, Final
@@ -31,6 +32,11 @@ _FEW_PHRASES: Final = 100
 _FEW_REPEATS: Final = 4
 
 _WORD: Final = re.compile(r"[\w\x80-\U0010ffff]+")
+
+_SEARCH_SIGNS: Final = frozenset({"(", "=", "is", "in"})
+_EXPRESSION_ENDS: Final = frozenset({
+    ")", ",", "and", "or", "from", "join", "on", "where", "group", "order", "limit", "select", "values", "returning",
+})  # fmt: skip
 
 _FIND_INDEXES: Final = """
     SELECT CAST(name AS BLOB) FROM sqlite_schema
@@ -55,19 +61,17 @@ class SearchLimit:
 
     def check(self, sql: str, parameters: Parameters) -> str:
         """Return why a statement is refused, or an empty string. The text is a replicated result."""
-        values = list(parameters.values() if isinstance(parameters, dict) else parameters)
-        if "'" not in sql and not any(map(_has_many_words, values)):  # the usual case saves the tokens
+        given = parameters.values() if isinstance(parameters, dict) else parameters
+        if "'" not in sql and not any(map(_has_many_words, given)):  # the usual case saves the tokens
             return ""
         words = list(tokens(sql))
-        values += [unquote(word) for word in words if word[0] == "'"]
-        texts = list(filter(_has_many_words, values))
-        if not texts:
+        values = {at: value for at, value in _find_values(words, parameters) if _has_many_words(value)}
+        if not values:
             return ""
 
         names = [unquote(word).lower() for word in words]
         called = {name for name, after in pairwise(names) if after == "("}
-        is_ranked = "rank" in names or bool(called & {"bm25", "highlight", "snippet"})
-        if not is_ranked or "select" not in names:  # a text that is only inserted is no search
+        if "rank" not in names and not called & {"bm25", "highlight", "snippet"}:
             return ""
 
         self._has_snippet = "snippet" in called
@@ -76,7 +80,7 @@ class SearchLimit:
         try:
             for (name,) in self._run(_FIND_INDEXES):
                 if (index := name.decode(errors="replace")).lower() in names:
-                    self._search(index, texts)
+                    self._search(index, [values[at] for at in _find_searches(words, index) if at in values])
         finally:
             self.is_checking = False
         return self._reason
@@ -84,7 +88,7 @@ class SearchLimit:
     def _search(self, index: str, texts: list[Value]) -> None:
         table = quote(index)
         for text in texts:
-            # The statement may have other long texts than its search, and reports a mistake in the search by itself.
+            # The text may be only a part of the search, and the statement reports a mistake in that by itself.
             with suppress(apsw.SQLError):
                 self._run(f"SELECT 1 FROM main.{table}(?) WHERE {self._function}({table}) LIMIT 1", text)
 
@@ -118,6 +122,38 @@ class SearchLimit:
 
     def _work(self, hits: int, phrases: int) -> int:
         return hits * (phrases + _WORK_PER_PAIR * hits if self._has_snippet else phrases)
+
+
+def _find_values(words: list[str], parameters: Parameters) -> Iterator[tuple[int, Value]]:
+    """Yield the position and the value of each text and each parameter among the tokens of a statement."""
+    numbers: dict[str, int] = {}  # of the named parameters, which SQLite numbers too
+    highest = 0
+    for at, word in enumerate(words):
+        if word[0] == "'":
+            yield at, unquote(word)
+        elif word[0] in ":@$" and isinstance(parameters, dict):
+            yield at, parameters.get(word[1:])
+        elif word[0] in "?:@$" and not isinstance(parameters, dict):
+            number = int(word[1:] or highest + 1) if word[0] == "?" else numbers.setdefault(word, highest + 1)
+            highest = max(highest, number)
+            if 1 <= number <= len(parameters):
+                yield at, parameters[number - 1]
+
+
+def _find_searches(words: list[str], index: str) -> Iterator[int]:
+    """Yield the positions of the tokens in each expression that follows `MATCH`, `index =` or the like.
+
+    Any other text may be a document, which FTS5 would take minutes to parse as a search.
+    """
+    depth = None  # of the parentheses within such an expression
+    for at, (previous, word) in enumerate(pairwise(map(str.lower, words)), 1):
+        if depth is None and (previous == "match" or (word in _SEARCH_SIGNS and unquote(previous) == index.lower())):
+            depth = 0
+        if depth == 0 and word in _EXPRESSION_ENDS:
+            depth = None
+        if depth is not None:
+            depth += (word == "(") - (word == ")")
+            yield at
 
 
 def _has_many_words(value: Value) -> bool:
