@@ -19,10 +19,10 @@ from tests.sql.long_queries import numbers
 from tests.sql.tables.till import Gate, Refused, Till
 
 
-def begin(till, method, *arguments):
+def begin(till, method, *arguments, secret=b"secret"):
     """Begin a query as a replica does, and return a function that finishes it."""
     environment = till.clock.octopii_environment
-    environment.query_run = QueryRun(QueryNumbers(b"secret"))
+    environment.query_run = QueryRun(QueryNumbers(secret))
     begun = begin_query(till)(method.encode(*arguments))
     environment.query_run = None
 
@@ -110,6 +110,12 @@ def test_hooks_of_the_class_do_not_see_the_stand_in():
             seen.append(cls)
 
     assert (Registering().count(), seen) == (0, [])
+
+
+def test_each_statement_has_other_random_numbers(till):
+    """That also holds for one that the connection has not run before."""
+    draws = [begin(till, Till.value, f"SELECT random(), {n}", secret=b"%d" % n)() for n in range(3)]
+    assert len(set(draws)) == 3
 
 
 def test_clock_belongs_to_the_rows(till):
@@ -208,8 +214,8 @@ def test_reports_that_overlap_let_the_log_start_again(till, long_report):
         assert Gate.reached.acquire(timeout=60)
         end_first()
         assert pool.submit(begin(till, Till.count)).result(60) == 2
+        assert Gate.reached.acquire(timeout=60)  # first, because either of the two may empty the log
         assert os.path.getsize(f"{path_of(till)}-wal") == 0
-        assert Gate.reached.acquire(timeout=60)
         assert not running.done()
     finally:
         second.interrupt("it is late")

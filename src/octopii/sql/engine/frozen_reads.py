@@ -132,6 +132,7 @@ class FrozenRead(Watch):
             result: Result | Failure | None = database.read_again(statement, time=time, seed=seed)
             if result is None:
                 database.resume(time)
+                database.reseed(seed)
                 result = database.run(statement)
                 if type(result) is Result:
                     database.remember_read(statement, result)
