@@ -4,16 +4,18 @@ import contextlib
 import io
 import itertools
 import logging
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future
+from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any
 
 import pytest
 
 from octopii import StateMachine, TypedStateMachine, query
+from octopii.interpreter import ThreadTracer
 from octopii.machines import AsyncStateMachine, InstrumentedStateMachine, KvStateMachine
 from octopii.node.interrupter import Interrupter, Interruption
 from octopii.replica.apply.applier import Applier
@@ -222,3 +224,31 @@ def test_the_conversion_of_a_state_before_a_query_is_not_interrupted() -> None:
 
     [result] = interrupt_first(items, Items.count.encode(), prepare=activate_version_2)
     assert result == b"\x01"
+
+
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="only `sys.monitoring` traces a function on all threads")
+def test_tracing_that_an_idle_thread_has_left_does_not_slow_down_others() -> None:
+    """A query that is interrupted in a statement runs no further instruction, at which its thread would end tracing."""
+
+    def shared(call: Callable[[], object]) -> None:
+        call()
+
+    def new_tracer() -> ThreadTracer:
+        return ThreadTracer(lambda frame: frame.f_code is shared.__code__, lambda: False, lambda *_: None)
+
+    def is_traced() -> bool:
+        return any(sys.monitoring.get_local_events(tool, shared.__code__) for tool in range(6))
+
+    def interrupted_statement() -> None:
+        idle.start()
+        raise InterruptedError
+
+    with ThreadPoolExecutor(1) as pool, contextlib.closing(new_tracer()):
+        idle = pool.submit(new_tracer).result()
+        try:
+            pool.submit(shared, interrupted_statement).exception()
+            assert is_traced()
+            shared(int)
+            assert not is_traced()
+        finally:
+            pool.submit(idle.close).result()
