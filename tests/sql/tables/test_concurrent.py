@@ -172,6 +172,19 @@ def test_steps_are_limited_only_without_a_deadline(till, monkeypatch):
     assert begin(till, Till.slow_count, 30_000)() == 30_000
 
 
+def test_known_statement_leaves_the_next_one_its_exact_limit(monkeypatch):
+    class Reporting(Till):
+        @query(concurrent=True)
+        def report(self) -> int:
+            return self.count() + self.slow_count(4_000)
+
+    monkeypatch.setattr(database, "MAX_STEPS", 160_000)
+    till = Reporting()
+    till.clock.set(1000.0, index=1)
+    till.sell(5)
+    assert begin(till, Reporting.report)(has_deadline=False) == 4_001
+
+
 def test_error_does_not_spoil_the_connection(till):
     with pytest.raises(sqlite3.Error, match="MAX_RESULT_BYTES"):
         begin(till, Till.value, f"SELECT zeroblob(1 << 20) FROM {numbers(9)}")()

@@ -129,7 +129,9 @@ class FrozenRead(Watch):
             text = "an earlier error has ended the state that this concurrent query reads: do not catch that error"
             return Failure(apsw.SQLITE_ABORT, text)
         try:
-            result: Result | Failure | None = database.read_again(statement, time=time, seed=seed)
+            result: Result | Failure | None = None
+            if not self._counts_steps:  # `read_again` would lower the limit
+                result = database.read_again(statement, time=time, seed=seed)
             if result is None:
                 database.resume(time)
                 database.reseed(seed)
