@@ -107,6 +107,7 @@ def repeat(text, script):
         ("UPDATE pair SET one = 3", "ALTER TABLE pair ADD three DEFAULT 3"),
         ("DELETE FROM pair WHERE one = 1", "ALTER TABLE pair ADD three DEFAULT 3"),
         ("INSERT INTO empty VALUES (1)", "ALTER TABLE empty ADD note"),
+        ("INSERT INTO empty VALUES (1)", "ALTER TABLE empty ADD tries INTEGER NOT NULL DEFAULT '0'"),
         (TAKEN_TICKET, "CREATE TABLE new (id INTEGER PRIMARY KEY AUTOINCREMENT)"),
     ],
 )
@@ -127,6 +128,7 @@ def test_write_after_a_new_column_gives_the_rows_of_the_other_order(text, script
         ("INSERT INTO item (name) VALUES ('first')", "CREATE UNIQUE INDEX one ON item (name)"),
         ("REPLACE INTO item (name) VALUES ('first')", "CREATE UNIQUE INDEX one ON item (name)"),
         ("INSERT INTO empty VALUES (1)", "ALTER TABLE empty ADD at DEFAULT CURRENT_TIME"),
+        ("INSERT INTO empty VALUES (1)", "ALTER TABLE empty ADD note DEFAULT (NULL + 1)"),
         (f"{TAKEN_TICKET}; {BACKFILL}", "ALTER TABLE ticket ADD seat CHECK (id < 2)"),
     ],
 )

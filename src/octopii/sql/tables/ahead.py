@@ -10,8 +10,10 @@ can run ahead. Each of them is a small risk of that fallback, so they end with t
 
 import enum
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing, suppress
 from typing import Final, NamedTuple
 
+import apsw
 from msgspec.structs import replace
 
 from octopii.sql.messages import Row, Statement
@@ -73,6 +75,18 @@ def list_columns(read: Read) -> dict[str, list[str]]:
     return columns
 
 
+def _try_defaults(table: str, first: int, read: Read) -> list[Row]:
+    """Return what the new columns of an empty table would give to a row; no row if SQLite would refuse them then."""
+    name = table.replace("'", "''")
+    columns = read(f"SELECT type, ifnull(dflt_value, 'NULL') FROM pragma_table_info('{name}') WHERE cid >= {first}")
+    with closing(apsw.Connection(":memory:")) as connection, suppress(apsw.Error):
+        connection.execute("CREATE TABLE trial AS SELECT 0")
+        for number, (kind, default) in enumerate(columns):
+            connection.execute(f"ALTER TABLE trial ADD column_{number} {kind!s} DEFAULT ({default!s})")
+        return [row[1:] for row in connection.execute("SELECT * FROM trial")]
+    return []
+
+
 class AddedColumns(NamedTuple):
     """The columns that scripts have added ahead of the writes of the old program, which knows nothing of them."""
 
@@ -89,7 +103,8 @@ class AddedColumns(NamedTuple):
             if new_columns := columns[len(before.get(table, columns)) :]:
                 # A stored row shows what the script makes of DEFAULT. An INSERT may convert that value differently.
                 rows = read(f"SELECT {', '.join(map(quote, new_columns))} FROM {quote(table)} LIMIT 1")
-                added.defaults[table] = tuple(rows[0]) if rows else (None,) * len(new_columns)
+                for row in rows or _try_defaults(table, len(before[table]), read):
+                    added.defaults[table] = tuple(row)
                 added.earlier_columns[table.lower()] = before[table]
         return added
 
