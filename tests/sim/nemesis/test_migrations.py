@@ -57,5 +57,5 @@ def test_a_run_finds_a_hold_that_rewrites_too_few_rows(monkeypatch):
             run_due_scripts(tables)
 
     monkeypatch.setattr(Tables, "run_due_scripts", run_wrongly)
-    with pytest.raises(SimulationFailed, match="the reference and node . differ"):
+    with pytest.raises(SimulationFailed, match=r"the reference and node \d differ"):
         all(simulate(seed, [REWRITE], **SHORT) for seed in range(SEEDS))

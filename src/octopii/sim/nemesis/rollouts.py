@@ -13,7 +13,6 @@ from functools import partial
 
 import msgspec
 
-from octopii.sim.checks.invariants import Checker
 from octopii.sim.nemesis.cluster import Cluster, OperatorTask
 from octopii.sim.nemesis.network_faults import SKIPPED, EndFault, fault_rng, no_end
 from octopii.sim.nemesis.plan import Fault
@@ -69,15 +68,8 @@ def _new_release(cluster: Cluster, fault: Fault) -> Release:
     return Release(f"0f{fault.number}" if is_harmless else f"{fault.number + 1}")
 
 
-def _programs(cluster: Cluster) -> list[str]:
-    """Return the programs that have been active, the present one last."""
-    checker = cluster.world.observer
-    assert isinstance(checker, Checker)
-    return [name for _, name in checker.reference.programs.named]
-
-
 def _aim_at(cluster: Cluster, fault: Fault, release: Release, *, delay: float = 0.0) -> EndFault:
-    if not _programs(cluster) or release == cluster.release:
+    if not cluster.programs or release == cluster.release:
         return SKIPPED
     cluster.previous_release, cluster.release = cluster.release, release
     if not cluster.is_deploying:
@@ -103,7 +95,7 @@ def _operate(cluster: Cluster, rng: random.Random, delay: float) -> OperatorTask
 
 
 def _keep_migration(cluster: Cluster) -> None:
-    code, active = cluster.release.code, version_from_code(_programs(cluster)[-1])
+    code, active = cluster.release.code, version_from_code(cluster.programs[-1])
     if version_from_code(code) < active:
         cluster.release = Release(f"{code.partition(VERSION_MARK)[0]}{VERSION_MARK}{active}")
 
@@ -125,7 +117,7 @@ def _follow_readiness(cluster: Cluster, rng: random.Random) -> OperatorTask:
 def is_deployed(cluster: Cluster) -> bool:
     """Whether the chosen program is active, and all members answer with it."""
     release, members = cluster.release, cluster.member_nodes()
-    if _programs(cluster)[-1] != release.code or any(_is_outdated(node, release) for node in cluster.nodes.values()):
+    if cluster.programs[-1] != release.code or any(_is_outdated(node, release) for node in cluster.nodes.values()):
         return False
     return bool(members) and all(is_ready(node) and _takes_commands(node) for node in members)
 
@@ -153,7 +145,7 @@ def _asks_for_help(node: SimulatedNode) -> bool:
 
 def _help(cluster: Cluster, waiting: SimulatedNode, rng: random.Random) -> OperatorTask:
     """Start the node that has halted, or else any voter, with the active program, or let it vouch for a replay."""
-    programs, node = _programs(cluster), waiting
+    programs, node = cluster.programs, waiting
     if waiting.replica.availability.failure is None:
         voters = waiting.replica.raft.conf_state.voters
         node = rng.choice([each for each in cluster.nodes.values() if each.id in voters])
