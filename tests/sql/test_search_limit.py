@@ -157,6 +157,18 @@ def test_a_class_gets_an_error_that_a_command_can_catch(low_limit):
     assert ledger.keys() == [100]
 
 
+def test_a_row_that_the_statement_skips_cannot_fail_it():
+    """The index still has a row that its content table has lost."""
+    member = Member(
+        "CREATE TABLE c (a)",
+        "INSERT INTO c VALUES ('the'), ('the')",
+        "CREATE VIRTUAL TABLE t USING fts5(a, content=c, columnsize=0)",
+        "INSERT INTO t (t) VALUES ('rebuild')",
+        "DELETE FROM c WHERE rowid = 2",
+    )
+    assert read(member, "SELECT rowid FROM t(?) WHERE rowid = 1 ORDER BY rank", "the " * 10).rows == [(1,)]
+
+
 def test_a_statement_that_has_run_before_is_checked_again(low_limit):
     """Or only a member that has restarted would refuse it."""
     ledger = variant(f"CREATE VIRTUAL TABLE t USING fts5(a); INSERT INTO t VALUES ('{ARTICLE}')")()

@@ -89,7 +89,8 @@ class SearchLimit:
         table = quote(index)
         for text in texts:
             # The text may be only a part of the search, and the statement reports a mistake in that by itself.
-            with suppress(apsw.SQLError):
+            # The same holds for a row that an outdated index misses in its content table, if the statement reads it.
+            with suppress(apsw.SQLError, apsw.CorruptError):
                 self._run(f"SELECT 1 FROM main.{table}(?) WHERE {self._function}({table}) LIMIT 1", text)
 
     def _run(self, sql: str, *values: Value) -> list[Any]:
