@@ -12,7 +12,7 @@ from octopii.version import PRECOPIED_SCRIPTS_VERSION
 from tests.replica.deploy.depots import DepotRollout, depot, lose_power_after_a_precopy
 from tests.replica.deploy.precopies import MOMENTS, deployed, export, prolong_catching_up
 from tests.replica.deploy.rollouts import active, states
-from tests.replica.deploys import add_learner, halted, result
+from tests.replica.deploys import add_learner, halted, result, warnings
 from tests.sql.tables.deliveries import contents_of
 from tests.sql.tables.depot import NEW_COLUMN, TABLES, Depot
 from tests.support.sampling import sample
@@ -144,6 +144,24 @@ def test_script_that_fails_in_the_hold_leaves_the_old_program_active():
     rollout.run(4.0)
     assert "integer overflow" in str(halted(rollout.cluster))
     assert active(rollout.cluster) == "a"
+
+
+def test_deploy_goes_on_once_a_row_that_has_broken_a_new_index_is_gone():
+    """The test follows the remedy of the halted standbys, which no longer say to wait for the switch."""
+    rollout = with_scripts(["CREATE UNIQUE INDEX once ON ballast (data)"])
+    run_until_both_follow(rollout)
+    result(rollout.cluster, encode(Execute([Statement("INSERT INTO ballast VALUES (1), (1)")])))
+    rollout.run(4.0)
+    failures = halted(rollout.cluster)
+    assert ["UNIQUE constraint failed" in failures[each] for each in (2, 3)] == [True, True]
+    assert "correct the data there" in warnings(rollout.cluster, "apply")[0]
+    assert warnings(rollout.cluster, "standby") == []
+
+    result(rollout.cluster, encode(Execute([Statement("DELETE FROM ballast WHERE data = 1")])))
+    for node_id in failures:
+        rollout.start(node_id, "b")
+    rollout.switch()
+    rollout.finish()
 
 
 def test_full_disk_in_the_hold_leads_to_a_snapshot(monkeypatch, caplog):
