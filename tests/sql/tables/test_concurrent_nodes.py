@@ -8,6 +8,7 @@ from contextlib import closing
 import pytest
 
 from octopii import OctopiiError
+from octopii.replica.calls.background import MAX_RUNNING
 from tests.sql.long_queries import query_threads
 from tests.sql.tables.till import Gate, Refused, Till
 from tests.support.waiting import wait_until
@@ -48,6 +49,21 @@ def test_queries_that_begin_together_do_not_wait_for_a_report(cluster):
             assert await report == [1, 1]
 
     asyncio.run(read())
+
+
+def test_cancelled_calls_give_up_their_threads(cluster):
+    """Otherwise abandoned web requests would block a report until their timeouts."""
+
+    async def abandon():
+        async with cluster.async_client() as client:
+            endless = Till.never_return.options(timeout=600)
+            calls = [asyncio.ensure_future(client.call(endless, "statement")) for _ in range(MAX_RUNNING + 1)]
+            assert await asyncio.to_thread(Gate.reached.acquire, timeout=60)
+            for call in calls:
+                call.cancel()
+            await asyncio.to_thread(wait_until, lambda: not query_threads())
+
+    asyncio.run(abandon())
 
 
 def test_calls_and_observers_reuse_a_thread_beside_the_apply_thread(cluster):

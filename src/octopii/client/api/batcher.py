@@ -199,10 +199,13 @@ class Batcher:
                 call_id = protocol.query(
                     commands, consistency=kind.consistency, deadline=deadline, for_store=True, is_limited=False
                 )
+            elif type(kind) is ConcurrentRead:
+                call_id = protocol.query(
+                    commands, consistency=kind.consistency, deadline=deadline, is_limited=False, waiters=waiters
+                )
             else:
                 assert not isinstance(kind, Unrouted)
-                consistency = kind.consistency if type(kind) is ConcurrentRead else kind
-                call_id = protocol.query(commands, consistency=consistency, deadline=deadline, is_limited=False)
+                call_id = protocol.query(commands, consistency=kind, deadline=deadline, is_limited=False)
         except OctopiiError as error:
             deliver_results(batch.sink, batch.waiters, error)
             return

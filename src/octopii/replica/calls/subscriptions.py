@@ -140,8 +140,10 @@ class Subscriptions:
             self._subscribe(origin, request)
             return
         subscription = self.by_client.get(origin, {}).get(request.request_id)
-        if subscription is None:
-            return  # it has ended in the meantime
+        if subscription is None:  # it has ended in the meantime, or the request was a single query
+            if isinstance(request, Unsubscribe):
+                self._background.cancel(origin, request.request_id)
+            return
         if isinstance(request, Unsubscribe):
             self._remove(subscription)
         elif subscription.acknowledge(request.size):
