@@ -28,6 +28,7 @@ from typing import Final, TypeVar
 import msgspec
 import xxhash
 
+from octopii.base.deletion import free_in_steps
 from octopii.errors import CorruptLogError, ShuttingDown
 from octopii.raft import Snapshot, SnapshotMetadata, SnapshotTemporarilyUnavailable
 from octopii.replica.apply.sessions import encode_session
@@ -36,7 +37,7 @@ from octopii.replica.disk.storage import SCAN_BYTES, last_record
 from octopii.replica.disk.tasks import RunTask, run_at_once
 from octopii.state_machine import snapshot_advice
 from octopii.walrus import Log
-from octopii.walrus.filesystem import File, FileSystem
+from octopii.walrus.filesystem import File, FileSystem, RealFile
 from octopii.wire.entries import Buffer, checked_decode
 from octopii.wire.frames import MalformedMessage
 
@@ -268,7 +269,10 @@ class SnapshotStore:
             files.callback(self.sync_directory)
             for path in map(self._path, names):
                 with contextlib.suppress(OSError):  # then the removal frees them
-                    files.callback(self._vfs.open(path, writable=False).close)
+                    file = self._vfs.open(path)
+                    files.callback(file.close)
+                    if isinstance(file, RealFile) and not needs_space:
+                        files.callback(free_in_steps, file.fileno())
                 self._vfs.remove(path)
             close = files.pop_all().close
         _close_in_task(run_at_once if needs_space else self.run_task, close)
