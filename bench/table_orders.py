@@ -8,6 +8,7 @@ import contextlib
 import logging
 import os
 import threading
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -22,6 +23,7 @@ COMPARED_ORDERS = 500_000
 _FIELDS_STEP = 1000  # orders that one command stores
 _TABLES_STEP = 10_000
 _DISK_POLL_SECONDS = 0.2
+_FIRST_SECONDS = 20  # of writes alone, in which the disk recovers from the import and its snapshots
 _SEARCHES = 5
 _RELEASES_WITHOUT_SCRIPT = 2  # the second release changes only code
 _SCRIPTS = {
@@ -127,6 +129,8 @@ def _measure_limits(size: int) -> Figures:
         try:
             _fill(cluster, size, _TABLES_STEP)
             figures = {("the database before the scripts", "GB"): _database_bytes(cluster) / 1e9}
+            wait, _ = deploy.write_during(partial(time.sleep, _FIRST_SECONDS), cluster, size, 0)
+            figures["longest wait right after the import", "s"] = wait
             wait, failed = deploy.write_during(partial(_search, cluster), cluster, size, 0)
             figures |= {("longest wait beside a search", "s"): wait, ("failed calls beside it", "calls"): failed}
             figures |= _deploy_code(cluster, size)
