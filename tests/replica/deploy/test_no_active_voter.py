@@ -30,7 +30,7 @@ from tests.replica.deploy.rollouts import (
 from tests.replica.deploys import add_learner, halted, outcome, warnings
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_nodes_that_have_stopped_earlier_get_the_snapshot_of_the_last():
     """After clean stops, all nodes can start with the next program at once."""
     cluster = started()
@@ -53,7 +53,7 @@ def test_a_command_that_nobody_has_answered_is_repeated_under_the_next_program()
     assert [listed(cluster, each) for each in cluster.nodes] == [["a50", "b5"]] * 2
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_an_absent_member_may_have_answered_everything():
     """The last order cannot be cancelled before all members have reported."""
     cluster = started()
@@ -66,7 +66,7 @@ def test_an_absent_member_may_have_answered_everything():
     assert order(cluster, 1) == "b1"
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_removed_member_may_have_answered_everything_before_its_removal():
     """The others have answered less, so their reports alone would cancel its last order."""
     cluster = started()
@@ -83,7 +83,7 @@ def test_a_removed_member_may_have_answered_everything_before_its_removal():
     assert listed(cluster, 3) == ["a50", "a20"]
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize("returning", [1, 2, 3])
 def test_after_a_kill_of_all_the_cluster_waits_for_one_node_with_the_old_program(returning):
     """Any one node can bring the state back, and the deploy then completes by itself."""
@@ -117,7 +117,7 @@ def test_callers_are_sent_to_the_status():
         assert "`octopii status` names the ways out" in str(outcome(cluster, Shop.listed.encode(), at=each).error)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize("accepting", [1, 2, 3])
 def test_one_node_can_vouch_for_its_replay(accepting):
     """The others get its state, which also outlasts the next kill."""
@@ -131,7 +131,7 @@ def test_one_node_can_vouch_for_its_replay(accepting):
     assert [listed(cluster, each) for each in cluster.nodes] == [["c50", "c1"]] * 3
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize(("is_killed", "count"), [(True, 1), (False, 0)])
 def test_a_switch_warns_only_if_it_accepts_a_replay(is_killed, count, caplog):
     cluster = started(1)
@@ -139,7 +139,7 @@ def test_a_switch_warns_only_if_it_accepts_a_replay(is_killed, count, caplog):
     assert caplog.text.count("gives up what program a has acknowledged") == count
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_replay_does_not_count_while_a_voter_has_the_state():
     """A forgotten `accept_replay` rewrites nothing in a rollout."""
     cluster = started()
@@ -148,7 +148,7 @@ def test_a_replay_does_not_count_while_a_voter_has_the_state():
     assert listed(cluster, 1) == ["a50"]
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_second_node_vouches_if_the_first_is_killed_right_after_its_switch():
     cluster = started()
     kill_all(cluster)
@@ -176,7 +176,7 @@ def deploy_and_fall_back(cluster):
     cluster.world.run(4.0)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize("code", ["a", "c"], ids=["active", "standby"])
 def test_accepted_replay_does_not_cover_a_later_deploy(code):
     cluster = started()
@@ -207,14 +207,14 @@ def missed_two_deploys():
     return cluster
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_accepted_replay_does_not_cover_a_deploy_before_that_of_its_own_program():
     cluster = missed_two_deploys()
     assert listed(cluster, 1) is None
     assert states(cluster) == ["preparing", "waiting", "waiting"]
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("node_id", "accepts", "orders"),
     [(2, False, ["a50", "b1", "c2"]), (1, True, ["a50", "c1", "c2"])],
@@ -227,7 +227,7 @@ def test_remedy_works_after_two_missed_deploys(node_id, accepts, orders):
     assert listed(cluster, node_id) == orders
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_accepted_replay_of_the_only_member_does_not_cover_a_deploy_after_the_cluster_has_grown():
     cluster = started(1)
     assert restart(cluster, 1, "a", accept_replay=True)
@@ -241,7 +241,7 @@ def test_accepted_replay_of_the_only_member_does_not_cover_a_deploy_after_the_cl
     assert states(cluster) == ["waiting"] * 3
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("node_id", "code", "accepts", "second"), [(2, "b", False, "b1"), (1, "a", True, "a1")], ids=["program", "flag"]
 )
@@ -254,7 +254,7 @@ def test_remedy_works_beside_an_earlier_accepted_replay(node_id, code, accepts, 
     assert [listed(cluster, each) for each in cluster.nodes] == [["a50", second]] * 3
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize("fsync_schedule", [SyncEach(), Milliseconds(20)], ids=repr)
 def test_node_that_has_missed_the_switch_can_vouch_for_its_replay(fsync_schedule):
     """It starts as an active member. Without `SyncEach`, the leader does not even tell it where the log ends."""
@@ -296,7 +296,7 @@ def test_the_only_member_does_not_vouch_for_commands_after_its_checkpoint():
     assert "cannot check" in halted(cluster)[1]
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_former_standby_answers_nothing_before_it_has_an_active_leader():
     """The leader may have used its promise to cancel the last commands."""
     cluster = started()

@@ -48,7 +48,7 @@ def test_a_rollout_waits_beside_a_stuck_follower_and_names_it(fault, says_so):
     assert order(cluster, 1) == "a1"
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize(("fault", "seed"), [("disk", 1), ("apply", 1), ("apply", 2)])
 def test_two_standbys_switch_without_the_stuck_member(fault, seed):
     """The first one was ready before the fault, so the rollout has stopped the last healthy active member."""
@@ -64,7 +64,7 @@ def test_two_standbys_switch_without_the_stuck_member(fault, seed):
     assert Shop.order.decode(call.result[0]) == "b2"
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize("says_so", [True, False])
 def test_a_standby_moves_its_tunnel_away_from_a_stuck_member(says_so):
     """That member was the leader when the tunnel was opened."""
@@ -80,7 +80,7 @@ def test_a_standby_moves_its_tunnel_away_from_a_stuck_member(says_so):
     assert is_ready(cluster, 3)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_no_commands_are_held_for_a_sick_standby():
     """The switch waits until it has recovered."""
     cluster = started()
@@ -94,7 +94,7 @@ def test_no_commands_are_held_for_a_sick_standby():
     assert order(cluster, 1) == "b1"
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_sick_standby_that_leads_gives_way():
     """It applies no entry of its term, so the deploy would never decide to hand over."""
     cluster = started()
@@ -107,7 +107,7 @@ def test_a_sick_standby_that_leads_gives_way():
     assert order(cluster, 1) == "a1"
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_sick_member_that_still_applies_serves_if_no_other_can():
     """The standby hands over to it."""
     cluster = started()
@@ -120,7 +120,7 @@ def test_a_sick_member_that_still_applies_serves_if_no_other_can():
     assert order(cluster, 1) == "a1"
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_slow_member_blocks_no_rollout():
     """It keeps up."""
     cluster = started()
@@ -151,7 +151,7 @@ def keep_ordering(cluster, seconds):
         cluster.world.run(0.5)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize("program", ["a", "b"], ids=["another voter", "giving up"])
 def test_accepted_replay_does_not_replace_the_state_of_a_stuck_member(program):
     """The deploy names that member, and both of its remedies work."""
@@ -180,7 +180,7 @@ def beside_a_slow_disk():
     return cluster
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_slow_disk_that_keeps_up_blocks_no_rollout():
     """The standby also stays ready while that node is the last active one."""
     cluster = beside_a_slow_disk()
@@ -191,7 +191,7 @@ def test_slow_disk_that_keeps_up_blocks_no_rollout():
     assert is_ready(cluster, 3)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_standby_with_a_slow_disk_delays_the_switch_but_does_not_prevent_it():
     """The switch needs that standby. If its waits made it sick, the deploy would wait until the disk is repaired."""
     cluster = started(election_timeout=1.0)
@@ -203,7 +203,7 @@ def test_standby_with_a_slow_disk_delays_the_switch_but_does_not_prevent_it():
     assert [call.error for call in cluster.clients[0].calls if call.error] == []
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_sick_successor_does_not_hand_back_to_a_stopping_leader():
     """One election is enough."""
     cluster = beside_a_slow_disk()
@@ -213,7 +213,7 @@ def test_sick_successor_does_not_hand_back_to_a_stopping_leader():
     assert cluster.nodes[2].replica.raft.term == term + 1
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_command_that_is_slow_on_all_active_members_leaves_a_standby_ready():
     """That holds until the calls behind it time out."""
     cluster = started()
@@ -238,7 +238,7 @@ def with_a_stuck_standby():
     return cluster, calls
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_standby_that_falls_behind_fails_no_call_and_is_named():
     """It was ready before, so the leader has begun to hold commands for it."""
     cluster, calls = with_a_stuck_standby()
@@ -246,7 +246,7 @@ def test_a_standby_that_falls_behind_fails_no_call_and_is_named():
     assert "waits for node 3 to catch up" in cluster.leader.replica.deploy.switch.problem
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_deploy_continues_after_a_restart_of_the_standby_that_was_behind():
     """The manual names this remedy."""
     cluster, _ = with_a_stuck_standby()
@@ -257,7 +257,7 @@ def test_a_deploy_continues_after_a_restart_of_the_standby_that_was_behind():
     assert order(cluster, 1) == "b1"
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_standby_that_is_behind_is_not_blamed_before_a_switch_is_due():
     """The deploy waits for the next restart then."""
     cluster = started()

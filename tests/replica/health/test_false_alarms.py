@@ -14,7 +14,7 @@ from tests.replica.health.busy_clusters import LIMITS, BusyCluster, is_ready, mo
 from tests.replica.slow_clusters import slow_cluster
 from tests.support.sampling import sample
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.integration
 
 BOTH_DELAYS = "slow_apply slow_sync"
 
