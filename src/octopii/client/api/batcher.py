@@ -18,7 +18,7 @@ from typing import Any, Final, Protocol, TypeAlias, TypeVar, cast
 
 import msgspec
 
-from octopii.client.api.calls import CallKind, ConcurrentRead, Conditional, MinVersion, StoreRead, Unrouted
+from octopii.client.api.calls import QUERY_KINDS, CallKind, ConcurrentRead, Conditional, MinVersion, StoreRead, Unrouted
 from octopii.client.core.protocol import ClientProtocol
 from octopii.errors import CallTimeout, DiskFull, MemoryFull, OctopiiError, TooLarge
 from octopii.typed.call_marks import plain_size
@@ -47,8 +47,6 @@ A plain tuple, because one is created per command and nothing is cheaper to crea
 
 _FIELDS: Final = 5
 _KINDS, _TIMEOUTS, _SINKS, _COMMANDS, _WAITERS = (slice(field, None, _FIELDS) for field in range(_FIELDS))
-
-_QUERY_KINDS: Final = (Consistency, StoreRead, ConcurrentRead)
 
 OnResult = Callable[[int, Callable[[object], None]], None]
 """Registers a callback for the result of a call: `expect(call_id, callback)`."""
@@ -257,7 +255,7 @@ def _group_queries(fields: list[Any]) -> list[Any]:
     queries: dict[CallKind, list[Any]] = {}
     for at in range(0, len(fields), _FIELDS):
         kind = fields[at]
-        group = queries.setdefault(kind, []) if isinstance(kind, _QUERY_KINDS) else proposals
+        group = queries.setdefault(kind, []) if isinstance(kind, QUERY_KINDS) else proposals
         group += fields[at : at + _FIELDS]
     for group in queries.values():
         proposals += group

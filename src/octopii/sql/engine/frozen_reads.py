@@ -11,7 +11,6 @@ from typing import Final, TypeVar
 
 import apsw
 
-from octopii.machine_api.background import QueryInterrupted
 from octopii.sql.engine.database import Database, NeedsFreshRun
 from octopii.sql.engine.wal_limit import WalLimit
 from octopii.sql.engine.watch import Watch
@@ -88,14 +87,11 @@ class FrozenRead(Watch):
 
             with self._lock:
                 if self.reason:
-                    raise self._interruption()
+                    raise self.interruption()
                 self.is_stopped = self.has_interrupted = False  # a stop without a reason asks for another run
 
     def _is_stopped(self) -> bool:
         return self.is_stopped
-
-    def _interruption(self) -> QueryInterrupted:
-        return QueryInterrupted(f"the query was interrupted: {self.reason}", ends_work=False)
 
     def _run_once(self, function: Callable[[], T]) -> T:
         database = self._database = self._pool.take()
@@ -124,7 +120,7 @@ class FrozenRead(Watch):
         """Run a statement at `time` (UTC seconds), with random numbers from `seed`. Raises `QueryInterrupted`."""
         database = self._database
         if self.is_stopped:
-            raise self._interruption()
+            raise self.interruption()
         if not database.in_transaction:
             text = "an earlier error has ended the state that this concurrent query reads: do not catch that error"
             return Failure(apsw.SQLITE_ABORT, text)
@@ -140,11 +136,11 @@ class FrozenRead(Watch):
                     database.remember_read(statement, result)
         except NeedsFreshRun:
             self._counts_steps = self.is_stopped = True
-            raise self._interruption() from None
+            raise self.interruption() from None
         except OSError:
             if self.is_stopped:  # a virtual table may report the interrupt as any error
-                raise self._interruption() from None
+                raise self.interruption() from None
             raise
         if self.is_stopped:
-            raise self._interruption()
+            raise self.interruption()
         return result

@@ -3,6 +3,7 @@
 import threading
 from collections.abc import Callable, Iterable
 
+from octopii.machine_api.background import QueryInterrupted
 from octopii.sql.messages import Statement
 from octopii.sql.pages import ResultFiles, drop_frames
 
@@ -45,6 +46,10 @@ class Watch:
     def create_file(self, frames: Iterable[bytes]) -> str:
         """Keep a large result if the client is going to read it, and return its name."""
         return self._results.create(frames) if self.statement is self._last else drop_frames(frames)
+
+    def interruption(self) -> QueryInterrupted:
+        """Return what a stopped query raises."""
+        return QueryInterrupted(f"the query was interrupted: {self.reason}", ends_work=False)
 
     def stop(self, reason: str = "") -> None:
         """Stop the query. Any thread may call this, also before the query has begun or after it has ended."""
