@@ -26,6 +26,10 @@ def program(page: str, words: str) -> str:
 
 FILES = {
     "inventory.py": blocks("README.md", "python")[0],
+    "next_inventory.py": "import inventory, octopii\n"
+    "class Inventory(inventory.Inventory):\n"
+    "    snapshot_version = 2\n"
+    "    keep = octopii.migrates(from_version=1)(lambda self, state: state)",
     "mail.py": blocks("README.md", "python")[1],
     "theatre.py": blocks("docs/tutorial.md", "python")[0],
     "mailer.py": blocks("docs/jobs.md", "python")[0],

@@ -110,6 +110,7 @@ MOVED_NAMES = (
     ),
     ("tests/sql/test_reads.py", 'sql.SqliteStateMachine, "_holds_turn"', '"octopii.sql.client_queries.holds_turn"'),
     ("tests/sql/test_budget.py", "environment.replay_advice", "environment.effects.replay_advice"),
+    ("tests/sql/test_free_pages.py", "prefers_in_place=False)", "prefers_in_place=False, on_step=bool)"),
     ("tests/typed/test_canonical.py", "environment.jobs", "environment.effects.jobs"),
     ("tests/replica/calls/ways_out.py", ").has_run_statement", ").query_run.has_run_statement"),
     (
