@@ -118,6 +118,20 @@ def test_a_routine_snapshot_leaves_a_long_log_to_the_other_thread(running, monke
     assert has_marks(b"".join(chunks), 1600)
 
 
+def test_a_routine_snapshot_has_the_same_bytes_however_it_was_copied(running, monkeypatch):
+    """The simulator compares those of the members, of which one may have been restored."""
+    execute(running, "CREATE INDEX by_mark ON t (mark)")
+    execute(running, "UPDATE t SET mark = 2 WHERE rowid <= 100")
+    with monkeypatch.context() as patch:
+        patch.setattr(checkpoints, "MAX_QUICK_PAGES", 10)
+        by_pages = b"".join(running.snapshot()())
+    restored = SqliteStateMachine()
+    restored.use_clock(ManualClock())
+    restored.restore(memoryview(by_pages))
+    for machine in (running, restored):
+        assert b"".join(machine.snapshot()())[:100].hex(" ", 4) == by_pages[:100].hex(" ", 4)
+
+
 def test_a_routine_snapshot_frees_the_log_of_a_huge_transaction(running, monkeypatch):
     """No later commit has to come for that."""
     monkeypatch.setattr(frozen, "WAL_FILE_BYTES", 1 << 20)

@@ -11,7 +11,7 @@ import math
 import os
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
-from typing import BinaryIO
+from typing import BinaryIO, Final
 
 import apsw
 
@@ -24,6 +24,9 @@ COPIED_PAGES = 256
 """Pages that are copied in one call, which takes about a millisecond."""
 
 CHUNK_BYTES = 1 << 20
+
+_HEADER_OF_A_COPY: Final = {24: 1, 40: 1, 92: 1, 96: apsw.SQLITE_VERSION_NUMBER}
+"""By offset, the counters of changes and the version that `_copy_pages` leaves. Those of a member's file vary."""
 
 
 def freeze(path: str, spare_path: str, *, prefers_in_place: bool, on_step: Callable[[], None]) -> Iterator[bytes]:
@@ -106,6 +109,9 @@ def _copy_file(source: apsw.Connection, path: str, on_step: Callable[[], None]) 
         for chunk in _read_in_place(source):
             file.write(chunk)
             on_step()
+        for offset, value in _HEADER_OF_A_COPY.items():
+            file.seek(offset)
+            file.write(value.to_bytes(4, "big"))
 
 
 def _copy_pages(source: apsw.Connection, path: str, on_step: Callable[[], None]) -> None:
