@@ -198,13 +198,15 @@ def test_the_unedited_class_is_refused_with_the_edit(killed, select):
 
 
 def test_a_class_with_transactions_is_another_program(killed, select, tmp_path):
-    """Its replay would lose the count. A new leader may have archived a snapshot after the commands."""
-    first = json.loads(invoke("history", killed / "archive", "--json").stdout.splitlines()[0])["index"]
+    """Its replay would lose the count. An export up to a command at which the archive has a snapshot replays none."""
     other = select(EDITED.replace("False", "True"))
-    ran = octopii(
-        "snapshot", "export", killed / "archive", tmp_path / "saved", "--until", str(first), *MACHINE, environment=other
-    )
-    assert "--accept-replay" in one_line(ran)
+
+    def export_until(line):
+        until = f"--until={json.loads(line)['index']}"
+        return octopii("snapshot", "export", killed / "archive", tmp_path / until, until, *MACHINE, environment=other)
+
+    exports = map(export_until, invoke("history", killed / "archive", "--json").stdout.splitlines())
+    assert "--accept-replay" in one_line(next(each for each in exports if each.returncode))
 
 
 MIXED = """
