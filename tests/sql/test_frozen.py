@@ -129,7 +129,9 @@ def test_a_routine_snapshot_has_the_same_bytes_however_it_was_copied(running, mo
     restored.use_clock(ManualClock())
     restored.restore(memoryview(by_pages))
     for machine in (running, restored):
-        assert b"".join(machine.snapshot()())[:100].hex(" ", 4) == by_pages[:100].hex(" ", 4)
+        copied = b"".join(machine.snapshot()())
+        assert copied[:100].hex(" ", 4) == by_pages[:100].hex(" ", 4)  # the header first, for a readable difference
+        assert copied == by_pages
 
 
 def test_a_routine_snapshot_frees_the_log_of_a_huge_transaction(running, monkeypatch):
