@@ -5,6 +5,15 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 
+class Moment(NamedTuple):
+    """The time and the seed of new scripts. They come from the last command or compaction, which all members share."""
+
+    time: float
+    seed: int
+    follows_version_10: bool
+    """False for a restored backup of 1.8. The scripts may have run on it before, and have to give the same rows."""
+
+
 class RunningScript(NamedTuple):
     """`name` is a text such as "Shop.schema[2]". Any thread may call `stop`, after which the script fails."""
 

@@ -16,6 +16,7 @@ from typing import Final
 
 from xxhash import xxh3_64_intdigest
 
+from octopii.environment.scripts import Moment
 from octopii.sql.engine.database import Database
 from octopii.sql.engine.vfs import HOST
 from octopii.sql.messages import Failure, Row, Statement, Value
@@ -66,7 +67,7 @@ def script_name(owner: str, number: int) -> str:
     return f"{owner}.schema[{number}]"
 
 
-def run_script(database: Database, owner: str, number: int, script: str) -> None:
+def run_script(database: Database, owner: str, number: int, script: str, moment: Moment | None = None) -> None:
     """Run and record the next script. Raises `ValueError`, and `OSError` for a fault."""
     try:
         _run_script(database, number, script)
