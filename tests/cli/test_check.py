@@ -462,3 +462,13 @@ def test_a_migration_that_has_chosen_or_has_no_enum_has_no_warning(check, enum, 
         0,
         ["checked_app:App: no problems found"],
     )
+
+
+def test_script_that_loses_an_index_is_a_warning(check):
+    """It may have run long ago."""
+    code, (line, _) = check("""
+from octopii import sql
+class App(sql.ReplicatedWithTables):
+    schema = ("CREATE TABLE t (a); CREATE INDEX i ON t (a)", "DROP TABLE t; CREATE TABLE t (a NOT NULL)")
+""")
+    assert (code, line.partition(": let")[0]) == (0, "warning: App.schema[1] loses the index i of t")

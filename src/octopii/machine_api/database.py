@@ -78,6 +78,10 @@ class ClassDatabase(ReplicatedDatabase):
         """Return a hash of the rows that the scripts have changed, under a key that members compare like a field."""
 
     @abstractmethod
+    def find_defects(self) -> list[str]:
+        """Describe the indexes and triggers that the scripts lose, and the parts of the schema that they break."""
+
+    @abstractmethod
     def followed_version(self) -> int:
         """Return the `snapshot_version` that `rows` has in a program whose statements can be repeated here; or 0."""
 

@@ -9,6 +9,8 @@
     database       the half with the tables, which also serves SQL clients
     schema         the scripts that create and change the tables
     ahead          the new scripts that a standby runs while the old program serves
+    rehearsal      a run of the scripts on an empty database, which finds what they lose or break
+    losses         the indexes and triggers that a table loses when a copy replaces it
     transaction    the rows that one command changes
     writes         an open transaction, of a command or of a script
 

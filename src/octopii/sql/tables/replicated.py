@@ -28,6 +28,7 @@ from octopii.sql.tables.access import COMMAND, QUERY, REFUSALS, Access, Mode
 from octopii.sql.tables.concurrent import ConcurrentMethod
 from octopii.sql.tables.database import Tables, require_read
 from octopii.sql.tables.db import Db
+from octopii.sql.tables.rehearsal import Rehearsal
 from octopii.sql.tables.rows_only import RowsOnly, new_rows_only, rows_only_class
 from octopii.sql.tables.transaction import CommandTransaction
 from octopii.state_machine import Buffer, Clock, Snapshot, StateMachine, environment_of, restore_snapshot
@@ -110,8 +111,8 @@ class ReplicatedWithTables(Replicated, HasDatabase):
     def __new_tables(self) -> Tables:
         cls = type(self)
         schema = tuple(self.schema)
-        _check_tables(cls, schema)
-        tables = Tables(cls.__name__, schema, getattr(cls, "sql_functions", ()))
+        rehearsal = _check_tables(cls, schema)
+        tables = Tables(cls.__name__, schema, getattr(cls, "sql_functions", ()), rehearsal)
         tables.use_clock(self.clock)
         return tables
 
@@ -350,18 +351,23 @@ def _split_snapshot(data: memoryview, own_version: int) -> tuple[memoryview, int
 
 
 @functools.lru_cache(MAX_CACHED_LAYOUTS)
-def _check_tables(cls: type[ReplicatedWithTables], schema: tuple[str, ...]) -> None:
-    """Raise `TypeError` for invalid SQL functions, or if a script fails on an empty database."""
+def _check_tables(cls: type[ReplicatedWithTables], schema: tuple[str, ...]) -> Rehearsal:
+    """Raise `TypeError` for invalid SQL functions, or if a script fails on an empty database.
+
+    All instances of the class share the result.
+    """
     functions = getattr(cls, "sql_functions", ())
     check_functions(functions, [library for base in cls.__mro__ for library in vars(base).get("sql_libraries", ())])
     # A new cluster would otherwise find a mistake only at its first statement, and could then take no snapshot.
-    empty = Tables(cls.__name__, schema, functions)
+    rehearsal = Rehearsal(cls.__name__, schema, functions)
+    empty = Tables(cls.__name__, schema, functions, rehearsal)
     try:
         with suppress(OSError):  # a host without a temporary directory can still run a node
             empty.restore(memoryview(b""))
     except ValueError as error:
         raise TypeError(str(error)) from None
     empty.retire()
+    return rehearsal
 
 
 class _TablesDatabase(ClassDatabase):
@@ -395,6 +401,9 @@ class _TablesDatabase(ClassDatabase):
 
     def script_hashes(self) -> Mapping[str, int]:
         return self._access.tables.script_hashes()
+
+    def find_defects(self) -> list[str]:
+        return self._access.tables.find_defects(0)
 
     def followed_version(self) -> int:
         return self._access.tables.followed_version
