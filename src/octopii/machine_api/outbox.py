@@ -50,6 +50,12 @@ class _Active(threading.local):
 ACTIVE: Final = _Active()
 
 
+def is_in_effect(cluster_version: int) -> bool:
+    """Whether the running command follows the rules of this version. Outside a command, the newest rules hold."""
+    outbox = ACTIVE.outbox
+    return outbox is None or outbox.environment.cluster_version >= cluster_version
+
+
 def run_with_outbox(
     kept: list[Any], function: Callable[..., T], *arguments: Any, environment: Environment | None = None
 ) -> T:
