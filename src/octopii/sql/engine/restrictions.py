@@ -15,7 +15,7 @@ from octopii.sql.engine.search_limit import SearchLimit, may_rank
 from octopii.sql.flags import FLAGS, QUERY_ONLY
 from octopii.sql.messages import Parameters, Value
 from octopii.sql.tokens import first_word, tokens
-from octopii.version import FEWER_RESTRICTIONS_VERSION, PRAGMAS_VERSION, SEARCH_LIMIT_VERSION
+from octopii.version import DB_REMEDIES_VERSION, FEWER_RESTRICTIONS_VERSION, PRAGMAS_VERSION, SEARCH_LIMIT_VERSION
 
 MAX_ROW_ID: Final = 2**63 - 1
 
@@ -87,6 +87,8 @@ class Restrictions:
         """Whether the statement has written `MAX_ROW_ID`, after which SQLite chooses row ids at random."""
         self.as_in_1_0: bool = True
         """Whether the transaction is refused what release 1.0 refuses, such as `bm25`."""
+        self.is_of_class: bool = False
+        """Whether the statements are those of a command or a script, which have no autocommit mode."""
         self.has_prepared_rank: bool = False
         """Whether the connection may have cached a statement with `bm25`, for which SQLite will not ask again."""
         self.has_checked_integrity: bool = False
@@ -158,7 +160,7 @@ class Restrictions:
             self.reason = "attempt to write a readonly database"
             raise apsw.exception_for(apsw.SQLITE_READONLY)
         if cursor.is_explain == 1 and self._is_replicated:
-            self._refuse(_only_in_autocommit("EXPLAIN without QUERY PLAN"))
+            self._refuse(self._only_in_autocommit("EXPLAIN without QUERY PLAN"))
 
     def _refuse(self, reason: str) -> NoReturn:
         self.reason = reason
@@ -216,7 +218,7 @@ class Restrictions:
             return "temporary tables, views and triggers are refused: create ordinary ones, or use WITH"
         module = {apsw.SQLITE_READ: one, apsw.SQLITE_CREATE_VTABLE: two}.get(action, "")
         if module.lower() == "dbstat" and self._is_replicated:
-            return _only_in_autocommit("dbstat")
+            return self._only_in_autocommit("dbstat")
         # Dropping and renaming tables changes the statistics, too.
         if action in _WRITES and one.startswith("sqlite_stat") and (by or "sqlite_stat" in self._sql.lower()):
             return f"{one} is changed only by ANALYZE"
@@ -253,7 +255,7 @@ class Restrictions:
                 "in your program, or read it in autocommit mode"
             )
         if name in _VERSION_FUNCTIONS:
-            return _only_in_autocommit(f"{name}()")
+            return self._only_in_autocommit(f"{name}()")
         return ""
 
     def _check_pragma(self, name: str, value: str | None, is_temporary: bool) -> str:
@@ -273,12 +275,15 @@ class Restrictions:
             return ""
         reads_build = name in _BUILD_PRAGMAS and value is None and has_all_pragmas
         if reads_build or (name in _FILE_PRAGMAS and not value):
-            return _only_in_autocommit(f"PRAGMA {name}") if self._is_replicated else ""
+            return self._only_in_autocommit(f"PRAGMA {name}") if self._is_replicated else ""
         return f"PRAGMA {name} is refused: it concerns one connection of one member; leave it out"
 
-
-def _only_in_autocommit(what: str) -> str:
-    return f"{what} is refused in a transaction, because members may differ in it: read it in autocommit mode"
+    def _only_in_autocommit(self, what: str) -> str:
+        if self.is_of_class and self._cluster_version >= DB_REMEDIES_VERSION:
+            return (
+                f"{what} is refused here, because members may differ in it: read it in a @query that no command calls"
+            )
+        return f"{what} is refused in a transaction, because members may differ in it: read it in autocommit mode"
 
 
 def checks_parameters(sql: str) -> bool:

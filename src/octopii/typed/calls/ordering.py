@@ -13,12 +13,14 @@ from typing import Any, Final
 import msgspec
 from msgspec import inspect as declared
 
+from octopii.machine_api.outbox import is_in_effect
 from octopii.typed.encoding.codec import Codec
 from octopii.typed.encoding.hints import split_hint, type_nodes
 from octopii.typed.encoding.nan import has_nan, has_nan_rules, may_have_nan
 from octopii.typed.encoding.pydantic_models import is_model
 from octopii.typed.encoding.sorted_sets import SCALARS, encode_item, map_fields, sort_key, with_sorted_sets
 from octopii.typed.encoding.stored_types import OrderedItems, dict_items
+from octopii.version import DB_REMEDIES_VERSION
 
 
 def _is_set(value: Any) -> bool:
@@ -40,7 +42,10 @@ def _built_in(value: Any) -> Any:
         return set(value)
     if isinstance(value, _NanKey):
         return with_sorted_sets(value.key)
-    raise TypeError(f"Encoding objects of type {type(value).__name__} is unsupported where another type is declared")
+    text = f"Encoding objects of type {type(value).__name__} is unsupported where another type is declared"
+    if isinstance(value, abc.Iterator) and is_in_effect(DB_REMEDIES_VERSION):
+        text += ": make a list of it, with list(...), or with fetchall() for a cursor"
+    raise TypeError(text)
 
 
 encode_sorted: Final = msgspec.msgpack.Encoder(order="deterministic", enc_hook=_built_in).encode
