@@ -7,9 +7,12 @@ exception, because its text may have an address in memory or a path.
 import importlib
 import re
 import sqlite3
+import threading
 from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from contextvars import copy_context
 from functools import cache, partial
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, Protocol, TypeAlias
 
 import apsw
 
@@ -18,6 +21,7 @@ from octopii.sql.engine.patterns import REGEXP
 from octopii.sql.functions import Accumulator, Aggregate, Function, FunctionContext
 from octopii.sql.messages import Value
 from octopii.sql.tokens import tokens, unquote
+from octopii.version import STACK_RESERVE_VERSION
 
 Functions: TypeAlias = Sequence[Function | Aggregate]
 
@@ -67,13 +71,20 @@ def _load(package: str) -> str:
     return f"{package}{'_' if package[-1].isdigit() else ''}{version}"
 
 
+class _Caller(FunctionContext, Protocol):
+    """The connection whose statements call the functions."""
+
+    cluster_version: int
+
+
 class FunctionCalls:
     """The calls of one connection. `steps` adds up their cost until the owner resets it."""
 
-    def __init__(self, functions: Functions, context: FunctionContext, *, is_replicated: bool) -> None:
+    def __init__(self, functions: Functions, context: _Caller, *, is_replicated: bool) -> None:
         self._functions = functions
         self._context = context
         self._is_replicated = is_replicated
+        self._pure = [each.function for each in functions if isinstance(each, Function) and not each.takes_context]
         self.steps: int = 0
 
     def install(self, connection: apsw.Connection) -> None:
@@ -108,7 +119,15 @@ class FunctionCalls:
     def _call(self, name: str, function: Callable[..., Any], *values: Value) -> Any:
         self.steps += STEPS_PER_CALL
         try:
-            return function(*values)
+            try:
+                return function(*values)
+            except RecursionError:
+                # A statement may run at several depths: in a trial and in a commit, or again in a fresh run. So only a
+                # whole stack may decide that a function fails. A second call is safe unless the first had an effect.
+                is_pure = self._is_replicated and function in self._pure
+                if not is_pure or self._context.cluster_version < STACK_RESERVE_VERSION:
+                    raise
+                return _call_with_whole_stack(function, values)
         except _HOST_ERRORS as error:
             raise OSError(f"the SQL function {name}() failed on this host: {error!r}") from error
         except sqlite3.Error as error:
@@ -116,6 +135,23 @@ class FunctionCalls:
         except Exception as error:
             details = "" if self._is_replicated else f": {error!s:.1000}"
             raise _statement_error(f"{name}() raised {type(error).__name__}{details}") from error
+
+
+def _call_with_whole_stack(function: Callable[..., Any], values: tuple[Value, ...]) -> Any:
+    """Call a function on a new thread, and wait for it."""
+    outcome: Future[Any] = Future()
+
+    def call() -> None:
+        try:
+            outcome.set_result(function(*values))
+        except BaseException as error:  # noqa: BLE001  (the waiting thread raises it)
+            outcome.set_exception(error)
+
+    try:
+        threading.Thread(target=copy_context().run, args=(call,), name="octopii-sql-function", daemon=True).start()
+    except RuntimeError as error:
+        raise OSError(f"cannot start a thread: {error}") from error
+    return outcome.result()
 
 
 def _schema_has_mathematics(connection: apsw.Connection) -> bool:
