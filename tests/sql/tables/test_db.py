@@ -3,16 +3,19 @@
 import enum
 import math
 import sqlite3
+from collections import defaultdict
+from contextlib import closing, suppress
 from datetime import datetime
 from decimal import Decimal
 
 import pytest
 
-from octopii import command
+from octopii import command, query
 from octopii.sql import pages
+from octopii.sql.tables import transaction
 from octopii.testing import migrate_state
 from octopii.typed.local_errors import is_local_error
-from tests.sql.tables.ledger import Ledger, variant
+from tests.sql.tables.ledger import Ledger, keys_of, variant
 
 
 class Colour(enum.StrEnum):
@@ -40,6 +43,120 @@ def uses_of(db):
     rows = db.execute("SELECT id, value AS v FROM entry UNION ALL VALUES (8, NULL), (9, NULL)")
     read = [rows.description, rows.rowcount, rows.fetchone(), next(rows), rows.fetchmany(), next(iter(rows))]
     return [*written, *read, rows.fetchall(), rows.fetchone(), list(rows)]
+
+
+def outcome(use, db):
+    """Return what a use of the connection returns or raises, and the rows afterwards."""
+    try:
+        seen = use(db)
+    except (sqlite3.Error, ValueError) as error:
+        seen = type(error)
+    return seen, db.execute("SELECT * FROM entry").fetchall()
+
+
+def outcome_in_command(use, cluster_version=10):
+    class Using(Ledger):
+        @command
+        def run(self) -> str:
+            return repr(outcome(use, self.db))
+
+    ledger = Using()
+    ledger.clock.octopii_environment.cluster_version = cluster_version
+    return ledger.run()
+
+
+INSERT = "INSERT INTO entry VALUES (?, ?)"
+BAD_SECOND = [(1, 1), (2, object()), (3, 3)]
+MISSING = "INSERT INTO missing VALUES (?)"
+
+CHANGED_USES = {
+    "bad set of a list": (lambda db: db.executemany(INSERT, BAD_SECOND), (sqlite3.ProgrammingError, [])),
+    "failure before a bad set": (
+        lambda db: db.executemany(INSERT, [(1, 1), *BAD_SECOND]),
+        (sqlite3.ProgrammingError, []),
+    ),
+    "surrogate": (lambda db: db.executemany(INSERT, [(1, 1), (2, "\ud800")]), (UnicodeEncodeError, [])),
+    "empty list": (lambda db: db.executemany(MISSING, []).rowcount, (0, [])),
+    "empty iterator": (lambda db: db.executemany(MISSING, iter([])).rowcount, (0, [])),
+    "default": (lambda db: db.execute("SELECT :a", defaultdict(int)).fetchall(), (sqlite3.ProgrammingError, [])),
+    "vowel sign": (
+        lambda db: db.execute("SELECT :नाम, @€", {"नाम": 1, "€": 2}).fetchall(),
+        (sqlite3.ProgrammingError, []),
+    ),
+}
+"""Each with its outcome before cluster version 10."""
+
+OTHER_USES = {
+    "bad set of an iterator": lambda db: db.executemany(INSERT, iter(BAD_SECOND)),
+    "short set": lambda db: db.executemany(INSERT, [(1, 1), (2,)]),
+    "no sets": lambda db: db.executemany(INSERT, []).rowcount,
+    "no sets, no placeholders": lambda db: db.executemany("; INSERT INTO entry VALUES (1, 1); -- one", []).rowcount > 0,
+}
+
+
+@pytest.mark.parametrize("name", [*CHANGED_USES, *OTHER_USES])
+def test_parameters_have_the_effect_that_they_have_in_sqlite3(name):
+    use = OTHER_USES.get(name) or CHANGED_USES[name][0]
+    with closing(sqlite3.connect(":memory:")) as file:
+        file.executescript(Ledger.schema[0])
+        assert outcome_in_command(use) == repr(outcome(use, file))
+
+
+@pytest.mark.parametrize("name", CHANGED_USES)
+def test_earlier_cluster_version_keeps_its_differences_from_sqlite3(name):
+    use, expected = CHANGED_USES[name]
+    assert outcome_in_command(use, cluster_version=9) == repr(expected)
+
+
+@pytest.mark.parametrize(("cluster_version", "expected"), [(9, ValueError), (10, [(1,), (2,)])])
+def test_negative_size_fetches_all_rows(cluster_version, expected):
+    """That is what `sqlite3` of Python 3.11 does."""
+    found = outcome_in_command(lambda db: db.execute("VALUES (1), (2)").fetchmany(-1), cluster_version)
+    assert found == repr((expected, []))
+
+
+class Converting(Ledger):
+    @command
+    def store(self, size: int) -> None:
+        self.db.execute("INSERT INTO entry (value) VALUES (:value)", {"value": "é" * (size // 2)})
+
+    @command
+    def store_each(self, sizes: list[int]) -> None:
+        self.add(1)
+        for size in sizes:
+            with suppress(sqlite3.DataError):
+                self.store(size)
+
+
+@pytest.fixture
+def converting(monkeypatch):
+    monkeypatch.setattr(transaction, "MAX_PARAMETER_BYTES", 1000)
+    return Converting()
+
+
+def test_parameters_of_nested_commands_count_towards_one_limit(converting):
+    """The command fails even if it catches the error, so it cannot convert half of a table unnoticed."""
+    with pytest.raises(sqlite3.DataError, match=r"MAX_PARAMETER_BYTES.*several commands") as raised:
+        converting.store_each([400, 400, 400])
+    assert not is_local_error(raised.value)
+    assert keys_of(converting) == []
+
+
+def test_each_set_of_executemany_counts_towards_the_limit(converting):
+    with pytest.raises(sqlite3.DataError, match="MAX_PARAMETER_BYTES"):
+        converting.db.executemany("INSERT INTO entry (value) VALUES (?)", [(bytes(400),)] * 3)
+
+
+def test_remedies_for_too_many_parameters_work(converting):
+    for _ in range(3):
+        converting.store(900)
+    assert converting.db.execute("UPDATE entry SET value = value || value").rowcount == 3
+
+
+def test_earlier_cluster_version_has_no_limit_on_parameters(converting):
+    converting.clock.octopii_environment.cluster_version = 9
+    converting.store_each([400, 400, 400])
+    assert len(converting.keys()) == 4
 
 
 def test_cursors_behave_as_those_of_sqlite3(db):
@@ -111,6 +228,55 @@ def test_row_factory_names_the_remedy(db):
     for target in (db, db.execute("SELECT 1")):
         with pytest.raises(AttributeError, match="rows are tuples, so unpack them"):
             target.row_factory = sqlite3.Row
+
+
+def test_remedy_of_row_factory_gives_dicts(db):
+    cursor = db.execute("SELECT 1 AS a")
+    with pytest.raises(AttributeError, match="for dicts") as raised:
+        cursor.row_factory = sqlite3.Row
+    expression, _, assignment = str(raised.value).partition("for dicts, use ")[2].partition(" with ")
+    names = {"cursor": cursor, "row": cursor.fetchone()}
+    exec(assignment, names)
+    assert eval(expression, names) == {"a": 1}
+
+
+class Mistaken(Ledger):
+    @command
+    def set_factory(self) -> None:
+        self.db.row_factory = sqlite3.Row
+
+    @command
+    def return_cursor(self) -> list[tuple[int]]:
+        return self.db.execute("SELECT 1")
+
+    @command
+    def store_version(self) -> None:
+        self.db.execute("INSERT INTO entry (value) VALUES (sqlite_version())")
+
+    @query
+    def version(self) -> str:
+        return self.db.execute("SELECT sqlite_version()").fetchone()[0]
+
+
+@pytest.mark.parametrize(
+    ("method", "earlier", "remedy"),
+    [
+        ("set_factory", "for row in cursor]$", "cursor.description"),
+        ("return_cursor", "another type is declared$", "fetchall"),
+        ("store_version", "autocommit mode$", "read it in a @query"),
+    ],
+)
+def test_new_remedy_waits_for_its_cluster_version(method, earlier, remedy):
+    """A command may store the text of an error."""
+    for cluster_version, text in ((9, earlier), (10, remedy)):
+        ledger = Mistaken()
+        ledger.clock.octopii_environment.cluster_version = cluster_version
+        with pytest.raises((AttributeError, TypeError, sqlite3.Error), match=text):
+            getattr(ledger, method)()
+
+
+def test_query_can_read_what_differs_between_members():
+    assert Mistaken().version().startswith("3.")
 
 
 @pytest.mark.parametrize(

@@ -6,6 +6,7 @@
     concurrent     the call of a concurrent query, on another thread
     rows_only      what `self` is in such a query
     parameters     the values that a statement takes
+    stack          the part of Python's stack that a statement requires
     database       the half with the tables, which also serves SQL clients
     schema         the scripts that create and change the tables
     ahead          the new scripts that a standby runs while the old program serves

@@ -2,14 +2,18 @@
 
 import sqlite3
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import lru_cache
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NoReturn, Self, TypeAlias
 
+from octopii.machine_api.outbox import ACTIVE, is_in_effect
 from octopii.sql.engine.known import MAX_KNOWN_CHARACTERS, MAX_KNOWN_STATEMENTS
-from octopii.sql.messages import Result, Statement
+from octopii.sql.messages import Parameters, Result, Statement
 from octopii.sql.tables.parameters import copy_parameters, plain_text
-from octopii.sql.tokens import first_word
+from octopii.sql.tables.stack import TOO_DEEP, require_reserve
+from octopii.sql.tokens import first_word, token_matches
+from octopii.version import DB_REMEDIES_VERSION, LIKE_SQLITE3_VERSION, STACK_RESERVE_VERSION
 
 GivenParameters: TypeAlias = Sequence[Any] | Mapping[str, Any]
 
@@ -35,9 +39,10 @@ class _TupleRows:
 
     @row_factory.setter
     def row_factory(self, _factory: object) -> None:
-        raise AttributeError(
-            "self.db has no row_factory: rows are tuples, so unpack them, as in [Order(*row) for row in cursor]"
-        )
+        text = "self.db has no row_factory: rows are tuples, so unpack them, as in [Order(*row) for row in cursor]"
+        if is_in_effect(DB_REMEDIES_VERSION):
+            text += "; for dicts, use dict(zip(names, row)) with names = [column[0] for column in cursor.description]"
+        raise AttributeError(text)
 
 
 class Cursor(_TupleRows):
@@ -71,7 +76,9 @@ class Cursor(_TupleRows):
         return next(self._rows, None)
 
     def fetchmany(self, size: int = 1) -> list[Any]:
-        """Return up to `size` further rows."""
+        """Return up to `size` further rows, or all of them for a negative size."""
+        if isinstance(size, int) and size < 0 and is_in_effect(LIKE_SQLITE3_VERSION):
+            return self.fetchall()
         return list(islice(self._rows, size))
 
     def fetchall(self) -> list[Any]:
@@ -92,26 +99,57 @@ class Db(_TupleRows):
 
     def execute(self, sql: str, parameters: GivenParameters = (), /) -> Cursor:
         """Run one statement that reads or changes rows."""
+        try:
+            require_reserve()
+        except RecursionError:
+            _refuse_depth()
         text = _known_text(sql) if type(sql) is str and len(sql) <= MAX_KNOWN_CHARACTERS else _checked_text(sql)
         return Cursor(self._run(Statement(text, [copy_parameters(text, parameters)])))
 
     def executemany(self, sql: str, parameters: Iterable[GivenParameters], /) -> Cursor:
-        """Run a statement that changes rows, once for each set of parameters. The cursor has no rows."""
+        """Run a statement that changes rows, once for each set of parameters. The cursor has no rows.
+
+        If a set fails or is refused, the sets before it have run.
+        """
+        try:
+            require_reserve()
+        except RecursionError:
+            _refuse_depth()
         text = _checked_text(sql)
         if first_word(text) in ("select", "values"):
             raise sqlite3.ProgrammingError("executemany() returns no rows: call execute() for each SELECT")
         if isinstance(parameters, Sequence):
-            result = self._run(Statement(text, [copy_parameters(text, each) for each in parameters]))
+            sets: list[Parameters] = []
+            try:
+                for each in parameters:
+                    sets.append(copy_parameters(text, each))
+            except Exception:
+                if sets and is_in_effect(LIKE_SQLITE3_VERSION):
+                    self._run(Statement(text, sets))
+                raise
+            result = self._run(Statement(text, sets))
+            if not sets:
+                self._compile(text)
             return Cursor(Result(None, [], result.row_count, result.last_row_id))
 
         # A generator may read the tables for each set, and then has to see the rows of the earlier sets.
         row_count = 0
-        last_row_id = 0
+        last_row_id = None
         for each in parameters:
             result = self._run(Statement(text, [copy_parameters(text, each)]))
             row_count += max(0, result.row_count)
             last_row_id = result.last_row_id
-        return Cursor(Result(None, [], row_count, last_row_id))
+        if last_row_id is None:
+            self._compile(text)
+        return Cursor(Result(None, [], row_count, last_row_id or 0))
+
+    def _compile(self, text: str) -> None:
+        """Raise the error of a statement that has no set to run with, for example if its table is missing."""
+        if not is_in_effect(LIKE_SQLITE3_VERSION):
+            return
+        start = next(token.start() for token in token_matches(text) if token[0] != ";")
+        with suppress(sqlite3.ProgrammingError):  # the values are missing, which is noticed after the compilation
+            self._run(Statement(f"EXPLAIN QUERY PLAN {text[start:]}"))
 
     def commit(self) -> NoReturn:
         """Raises `NotSupportedError`, because a command commits by returning."""
@@ -131,6 +169,13 @@ class Db(_TupleRows):
 
     def __exit__(self, *_error: object) -> None:
         """Python looks for this method before it calls `__enter__`."""
+
+
+def _refuse_depth() -> None:
+    """A statement lacks its reserve of the stack. A further call here might not fit either."""
+    outbox = ACTIVE.outbox
+    if outbox is None or outbox.environment.cluster_version >= STACK_RESERVE_VERSION:
+        raise RecursionError(TOO_DEEP) from None
 
 
 def _checked_text(sql: str) -> str:

@@ -9,11 +9,11 @@ import sqlite3
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
 
+from octopii.machine_api.outbox import is_in_effect
 from octopii.sql.messages import Parameters, Value
+from octopii.sql.placeholders import MAX_CACHED_STATEMENTS, named_values
 from octopii.sql.tokens import tokens
-
-MAX_CACHED_STATEMENTS = 128
-"""Statements whose names of parameters are remembered."""
+from octopii.version import LIKE_SQLITE3_VERSION
 
 
 def copy_parameters(sql: str, parameters: object) -> Parameters:
@@ -30,7 +30,9 @@ def copy_parameters(sql: str, parameters: object) -> Parameters:
             return list(map(_plain_value, values))
         return values
     if isinstance(parameters, Mapping):  # it may have other items of any type, as `vars(order)` does
-        return {name: _plain_value(parameters[name]) for name in _names(sql) if name in parameters}
+        if is_in_effect(LIKE_SQLITE3_VERSION):
+            return {name: _plain_value(value) for name, value in named_values(sql, parameters)}
+        return {name: _plain_value(parameters[name]) for name in _names_in_1_8(sql) if name in parameters}
     raise sqlite3.ProgrammingError(
         f"parameters are a sequence or a mapping, not {type(parameters).__name__}: write (value,) for a single value"
     )
@@ -42,7 +44,7 @@ def plain_text(text: str) -> str:
 
 
 @lru_cache(MAX_CACHED_STATEMENTS)
-def _names(sql: str) -> list[str]:
+def _names_in_1_8(sql: str) -> list[str]:
     return [token[1:] for token in tokens(sql) if token[0] in ":@$"]
 
 

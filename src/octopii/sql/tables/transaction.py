@@ -5,9 +5,19 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-from octopii.sql.messages import Failure, Result, Statement
+import apsw
+
+from octopii.machine_api.outbox import is_in_effect
+from octopii.sql.messages import Failure, Result, Statement, encode
 from octopii.sql.tables.database import Tables, replicated_error
 from octopii.sql.tables.writes import OpenWrites
+from octopii.version import PARAMETER_LIMIT_VERSION
+
+MAX_PARAMETER_BYTES = 1 << 30
+"""Maximum bytes of the parameters of all statements of a command, which `OpenWrites` keeps in memory until its end.
+
+They are counted as MessagePack, so all members count alike.
+"""
 
 _SAVEPOINT: Final = Statement("SAVEPOINT nested")
 _ROLL_BACK_TO_SAVEPOINT: Final = Statement("ROLLBACK TO nested")
@@ -22,6 +32,7 @@ class CommandTransaction:
         self._writes: OpenWrites | None = None
         self._nested_commands = 0  # those that are running
         self._savepoints = 0  # one for each of these, the outermost first, once a statement has run within it
+        self._parameter_bytes = 0  # also those of failed statements and nested commands, which are kept too
         self._ending_error: sqlite3.Error | None = None  # of a statement that has rolled back the whole transaction
         self._fault: BaseException | None = None  # of this host, within a statement
 
@@ -65,6 +76,11 @@ class CommandTransaction:
     def execute(self, statement: Statement) -> Result:
         """Run a statement of the running command. Raises its error."""
         self._require_intact()
+        for parameters in statement.parameters:
+            self._parameter_bytes += len(encode(parameters))
+            if self._parameter_bytes > MAX_PARAMETER_BYTES and is_in_effect(PARAMETER_LIMIT_VERSION):
+                self._ending_error = _too_many_parameters()
+                raise self._ending_error
         while self._savepoints < self._nested_commands:
             self._run_own(_SAVEPOINT)
             self._savepoints += 1
@@ -99,3 +115,11 @@ class CommandTransaction:
             raise self._fault
         if self._ending_error is not None:
             raise self._ending_error
+
+
+def _too_many_parameters() -> sqlite3.Error:
+    text = (
+        f"the parameters of this command's statements exceed {MAX_PARAMETER_BYTES:,} bytes (MAX_PARAMETER_BYTES): "
+        "split the work into several commands, or let SQL compute the values, as in UPDATE ... SET or INSERT ... SELECT"
+    )
+    return replicated_error(Failure(apsw.SQLITE_TOOBIG, text))
