@@ -118,7 +118,7 @@ def test_manage_py_test_starts_nodes_of_its_own(project, tmp_path):
     project.environment["TMPDIR"] = str(temporary)
     project.use(free_addresses(1)[0], TASK_SETTINGS, tls_ca_file="missing.pem")
     output = project.run(f"python manage.py test --parallel 2 --keepdb database_cases {'task_cases' * HAS_TASKS}")
-    assert f"Ran {21 if HAS_TASKS else 14} tests" in output
+    assert f"Ran {22 if HAS_TASKS else 15} tests" in output
     assert list(temporary.iterdir()) == []
 
 

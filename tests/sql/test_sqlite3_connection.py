@@ -3,14 +3,16 @@
 import asyncio
 import ctypes
 import sqlite3
+from collections import defaultdict
 from contextlib import closing
 from email.message import Message
 from functools import partial
+from urllib.parse import urlencode
 
 import pytest
-from sqlalchemy import StaticPool, create_engine, exc
+from sqlalchemy import StaticPool, create_engine, event, exc
 
-from octopii import sql
+from octopii import Client, sql, task
 from octopii.testing.cluster import LocalCluster
 from tests.manual.documents import blocks
 from tests.support.waiting import wait_until
@@ -422,3 +424,77 @@ def test_ping_of_a_shared_connection_commits_nothing(cluster, count, scheme):
         engine.connect().close()
     engine.dispose()
     assert count() == 0
+
+
+WAYS_TO_CONNECT = {
+    "address": lambda cluster, options: sql.connect(cluster.addresses[1], **options),
+    "client": lambda cluster, options: sql.connect(cluster.client, **options),
+    "stand-in": lambda cluster, options: sql.connect(cluster.client, transactions="sqlite3", **options),
+    "asyncio, address": lambda cluster, options: sql.connect_async(cluster.addresses[1], **options),
+    "asyncio, client": lambda cluster, options: sql.connect_async(Client(cluster.addresses[1]), **options),
+    "URL": lambda cluster, options: create_engine(f"octopii://{cluster.addresses[1]}?{urlencode(options)}").connect(),
+    "connect_args": lambda cluster, options: create_engine(
+        f"sqlite+octopii://{cluster.addresses[1]}?transactions=locking", connect_args=options
+    ).connect(),
+}
+
+
+@pytest.mark.parametrize("way", WAYS_TO_CONNECT)
+def test_unknown_option_is_an_error(cluster, way):
+    """The program would rely on it."""
+    with pytest.raises(TypeError, match=r"no option 'read_only'; it has autocommit, .*PRAGMA query_only=ON"):
+        WAYS_TO_CONNECT[way](cluster, {"read_only": True})
+
+
+@pytest.mark.parametrize("transactions", ["optimistic", "locking", "sqlite3"])
+def test_options_of_sqlite3_and_of_a_client_are_known(cluster, transactions):
+    options = {"timeout": 30, "detect_types": 0, "isolation_level": None, "check_same_thread": False, "uri": True}
+    options |= {"factory": sqlite3.Connection, "cached_statements": 5, "autocommit": LEGACY, "tls_ca_file": None}
+    sql.connect(cluster.client, transactions=transactions, **options).close()
+
+
+def test_stand_in_ignores_the_name_of_a_file(cluster):
+    sqlite3.connect(database="unused", factory=partial(sql.connect, cluster.client, transactions="sqlite3")).close()
+
+
+@task(name="sqlite3_connection.remind")
+def remind() -> None:
+    """Stand for any job."""
+
+
+@pytest.mark.parametrize("transactions", ["optimistic", "locking", "sqlite3"])
+@pytest.mark.parametrize("write", [lambda db: db.execute(INSERT), lambda db: db.enqueue(remind)], ids=["row", "job"])
+def test_remedy_gives_a_connection_that_only_reads(cluster, count, transactions, write):
+    with closing(sql.connect(cluster.client, transactions=transactions)) as db:
+        db.execute("PRAGMA query_only=ON")
+        with pytest.raises(sql.OperationalError, match="readonly"):
+            write(db)
+        assert db.execute("SELECT * FROM payment").fetchall() == []
+
+
+@pytest.mark.parametrize("transactions", ["optimistic", "locking", "sqlite3"])
+@pytest.mark.parametrize("kind", [list, iter])
+@pytest.mark.parametrize("bad", [(object(),), (1, 2)], ids=["type", "count"])
+def test_executemany_in_a_transaction_keeps_the_sets_before_a_bad_one(cluster, count, transactions, kind, bad):
+    with closing(sql.connect(cluster.client, transactions=transactions)) as db:
+        with pytest.raises(sql.ProgrammingError):
+            db.executemany("INSERT INTO payment VALUES (?)", kind([(1,), (2,), bad, (4,)]))
+        db.commit()
+    assert count() == 2
+
+
+def test_remedy_gives_an_engine_that_only_reads(cluster, count):
+    engine = create_engine(f"octopii://{cluster.addresses[1]}")
+    event.listen(engine, "connect", lambda connection, _: connection.execute("PRAGMA query_only=ON"))
+    with pytest.raises(exc.OperationalError, match="readonly"), engine.begin() as connection:
+        connection.exec_driver_sql(INSERT)
+    engine.dispose()
+
+
+def test_defaultdict_supplies_missing_parameters(db):
+    assert db.execute("SELECT :a, :नाम", defaultdict(int, a=1)).fetchall() == [(1, 0)]
+
+
+def test_negative_size_fetches_all_rows_on_any_connection(cluster):
+    with closing(sql.connect(cluster.client, autocommit=True)) as db:
+        assert db.execute("VALUES (1), (2)").fetchmany(-1) == [(1,), (2,)]

@@ -19,7 +19,6 @@ from octopii.sql.client.connection_base import RowFactory, check_isolation_level
 from octopii.sql.client.transactions import LEGACY_TRANSACTION_CONTROL, TransactionRunner
 from octopii.sql.connection_classes import Connection
 from octopii.sql.cursors import Cursor
-from octopii.sql.messages import Row
 from octopii.sql.stand_in import accept_function, call_timeout
 
 
@@ -43,10 +42,6 @@ class Sqlite3Cursor(Cursor):
         if self.description:
             self._convert = None if factory is None else self._bind(factory)
             self._set_rows(self._unconverted_rows)
-
-    def fetchmany(self, size: int | None = None) -> list[Row]:
-        """Return the next rows, or all of them for a negative size."""
-        return self.fetchall() if size is not None and size < 0 else super().fetchmany(size)
 
 
 class Sqlite3Connection(Connection):
@@ -139,11 +134,3 @@ class Sqlite3Connection(Connection):
         """Accept a collation, but never call it. A statement that needs it fails."""
         if name.lower() in ("binary", "nocase", "rtrim"):
             raise sqlite3.NotSupportedError(f"the nodes' collation {name} cannot be replaced: sort in your program")
-
-
-def drop_file_options(options: dict[str, Any]) -> None:
-    """Remove the arguments of `sqlite3.connect` that no client takes. That function passes them to its `factory`."""
-    options.pop("uri", None)
-    factory = options.pop("factory", None)
-    if isinstance(factory, type) and factory is not sqlite3.Connection:
-        raise TypeError(f"{factory.__name__} can only open a file: leave factory out, and wrap the connection instead")

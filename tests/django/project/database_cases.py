@@ -3,6 +3,7 @@
 import datetime
 import io
 import tempfile
+from contextlib import closing
 from unittest import mock
 
 from django.apps import apps
@@ -87,9 +88,20 @@ class Queries(TestCase):
         """It is not ignored."""
         with mock.patch.dict(connection.settings_dict["OPTIONS"], tls_ca="ca.pem"):
             self.assertRaisesMessage(ImproperlyConfigured, "no option tls_ca;", connection.get_connection_params)
+            self.assertRaisesMessage(
+                ImproperlyConfigured, 'init_command to "PRAGMA query_only=ON"', connection.client.runshell, []
+            )
 
 
 class Transactions(TransactionTestCase):
+    def test_a_connection_that_only_reads(self):
+        """The error for an unknown option names this way."""
+        reader = connection.copy()
+        reader.settings_dict["OPTIONS"]["init_command"] = "PRAGMA query_only=ON"
+        with closing(reader), reader.cursor() as cursor:
+            self.assertRaisesMessage(DatabaseError, "readonly", cursor.execute, "DELETE FROM shop_order")
+            assert cursor.execute("SELECT count(*) FROM shop_order").fetchall() == [(0,)]
+
     def test_a_block_does_not_go_on_without_its_transaction(self):
         """Otherwise its later writes would be committed, and its earlier ones not."""
         with transaction.atomic():

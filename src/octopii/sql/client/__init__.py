@@ -19,6 +19,7 @@ What a connection keeps:
 
 What it refuses:
 
+    options              an option of `connect` that does not exist
     threads              a thread that enters the transaction of another one
     foreign_keys         a statement that would leave orphans or delete rows, although nobody has chosen that
     built_ins            a program's own version of a built-in function
