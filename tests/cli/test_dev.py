@@ -353,6 +353,38 @@ def test_a_migration_of_an_enum_waits_for_its_choice(tmp_path):
         assert call(dev, tmp_path, "Shop.count").stdout == b"1\n"
 
 
+FROM_FILES = """
+from pathlib import Path
+
+from octopii import sql
+
+class Shop(sql.ReplicatedWithTables):
+    schema = [path.read_text(encoding="utf-8") for path in sorted(Path("scripts").glob("*.sql"))]
+"""
+
+
+def test_a_new_script_runs_once_it_has_a_statement(tmp_path):
+    """If the file ran while it is still empty, it could not be edited any more."""
+    (tmp_path / "shop.py").write_text(FROM_FILES)
+    scripts = tmp_path / "scripts"
+    scripts.mkdir()
+    (scripts / "1.sql").write_text("CREATE TABLE item (name); INSERT INTO item VALUES ('tea');")
+
+    def rows():
+        with contextlib.closing(sql.connect(dev.bind, autocommit=True, timeout=60)) as db:
+            return db.execute("SELECT * FROM item").fetchall()
+
+    with contextlib.closing(Dev(tmp_path, "--state-machine=shop:Shop", has_terminal=True)) as dev:
+        dev.expect("listens on")
+        assert rows() == [("tea",)]
+        (scripts / "2.sql").write_text("-- Add a script here\n\n")
+        dev.expect("2.sql has no statement yet")
+        (scripts / "2.sql").write_text("ALTER TABLE item ADD price DEFAULT 5")
+        dev.expect("2.sql has changed; restarting")
+        dev.expect("listens on")
+        assert rows() == [("tea", 5)]
+
+
 def test_a_slow_start_is_not_blamed_on_the_code(tmp_path, monkeypatch, capsys):
     """The host may be busy, and the data is as it should be."""
     monkeypatch.setattr(session, "Service", lambda *_: Mock(has_ended=False))

@@ -1,6 +1,7 @@
 """The options of `octopii dev`, and its loop."""
 
 import contextlib
+import glob
 import importlib.util
 import os
 import shutil
@@ -28,6 +29,7 @@ WORKER_GRACE = "2s"
 """Time for running jobs before a restart. Those that take longer run again with the new code."""
 
 _OF_ANOTHER_CLUSTER = ("OCTOPII_MEMBERS", "OCTOPII_TLS_", "NOTIFY_SOCKET")
+_RUNS_ONCE = "a script runs only once, at the next restart, so complete it before you save it or another file"
 
 
 def dev(
@@ -45,8 +47,8 @@ def dev(
 ) -> None:
     """Run a node, a worker and your application, for development.
 
-    The application finds the node in OCTOPII_CLUSTER. When a Python file below the current directory changes, the node
-    and the worker restart, and keep their data. Ctrl-C ends everything, and so does the end of the application.
+    The application finds the node in OCTOPII_CLUSTER. When a .py or .sql file below the current directory changes, the
+    node and the worker restart, and keep their data. Ctrl-C ends everything, and so does the end of the application.
 
     \b
     Example:
@@ -100,8 +102,12 @@ def _run(session: Session, changes: Iterator[list[str]], *, has_command: bool) -
         for paths in changes:
             if received or session.exit_code is not None:
                 break
-            if paths:
-                say(f"{os.path.relpath(paths[0])} has changed; restarting")
+            # A script that has run cannot be edited any more, so a file that an editor has only just created must wait.
+            blank = [path for path in paths if _is_blank_script(path)]
+            for path in blank:
+                say(f"{os.path.relpath(path)} has no statement yet; {_RUNS_ONCE}")
+            if changed := [path for path in paths if path not in blank]:
+                say(f"{os.path.relpath(changed[0])} has changed; restarting")
                 is_unattended = False
                 session.restart()
             session.check()
@@ -112,8 +118,17 @@ def _run(session: Session, changes: Iterator[list[str]], *, has_command: bool) -
         session.stop(is_interrupted=bool(received))
 
 
+def _is_blank_script(path: str) -> bool:
+    """Whether this is a file of SQL that has only empty lines and lines of comment."""
+    if not path.endswith(".sql") or not os.path.isfile(path):
+        return False
+    with contextlib.suppress(OSError), open(path, encoding="utf-8-sig", errors="replace") as file:
+        return all(line.isspace() or line.lstrip().startswith("--") for line in file)
+    return False
+
+
 def _changed_files() -> Generator[list[str], None, None]:
-    """Yield the Python files that have changed, several times a second; usually none."""
+    """Yield the files of Python and SQL that have changed, several times a second; usually none."""
     try:
         import watchfiles
     except ModuleNotFoundError:
@@ -125,7 +140,11 @@ def _changed_files() -> Generator[list[str], None, None]:
         relative = os.path.relpath(path)
         if not is_wanted(change, relative) or "site-packages" in Path(relative).parts:
             return False
-        return path.endswith(".py") or (change is watchfiles.Change.added and os.path.exists(f"{path}/__init__.py"))
+        if path.endswith((".py", ".sql")):
+            return True
+        # The files in a directory that was moved or copied here may get no events of their own.
+        is_added = change is watchfiles.Change.added
+        return is_added and (os.path.exists(f"{path}/__init__.py") or bool(glob.glob("*.sql", root_dir=path)))
 
     for changes in watchfiles.watch(
         os.getcwd(),
