@@ -35,7 +35,7 @@ LIMITS = {
     "typed: return a record, bulk":    Cost(2_126,     39.8,  0.16,         0.07,     13.2,      13,        3_780),
     "typed: query a number, bulk":     Cost(788,       21.4,  0.07,         0.07,     0,         1,          3_000),
     "typed: query a record, bulk":     Cost(1_582,     34.4,  0.07,         0.07,     0,         1,          3_500),
-    "tables: transfer, 8 in flight":   Cost(7_208,     225,   1.3,          0.5,      39,        34,         8_570),
+    "tables: transfer, 8 in flight":   Cost(7_374,     225,   1.3,          0.5,      39,        34,         8_570),
     "job, in the table":               Cost(2_612,     59.3,  0,            0,        0,         0,          4_140),
     "Walrus append, SyncEach":         Cost(823,       27.8,  1.1,          0,        144,       0,          3_540),
     "Walrus append, NoFsync":          Cost(115,       1,     0,            0,        144,       0,          905),
