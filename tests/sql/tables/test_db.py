@@ -234,10 +234,8 @@ def test_remedy_of_row_factory_gives_dicts(db):
     cursor = db.execute("SELECT 1 AS a")
     with pytest.raises(AttributeError, match="for dicts") as raised:
         cursor.row_factory = sqlite3.Row
-    expression, _, assignment = str(raised.value).partition("for dicts, use ")[2].partition(" with ")
-    names = {"cursor": cursor, "row": cursor.fetchone()}
-    exec(assignment, names)
-    assert eval(expression, names) == {"a": 1}
+    expression = str(raised.value).partition("for dicts, use ")[2]
+    assert eval(expression, {"cursor": cursor, "row": cursor.fetchone()}) == {"a": 1}
 
 
 class Mistaken(Ledger):

@@ -6,6 +6,7 @@ import pytest
 
 from octopii import Replicated, command, query, sql
 from octopii.machine_api.database import class_database_of
+from octopii.sql.engine import database
 from octopii.sql.tables.stack import RESERVED_FRAMES, TOO_DEEP
 from octopii.version import STACK_RESERVE_VERSION
 
@@ -59,10 +60,10 @@ class Deep(sql.ReplicatedWithTables):
         return self.db.execute("SELECT body FROM words").fetchone()
 
     @command
-    def nest_then_show_changes(self, levels: int) -> list[tuple[int]]:
-        """On a connection whose last statement has changed one row, the second statement needs a fresh run."""
+    def nest_then_count(self, levels: int, rows: int) -> list[tuple[int]]:
+        count = "WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT ?) SELECT count(*) FROM n"
         self.db.execute("INSERT INTO seen VALUES (nest(?))", (levels,))
-        with_free_frames(2 * RESERVED_FRAMES, lambda: self.db.execute("INSERT INTO item (value) VALUES (changes())"))
+        with_free_frames(2 * RESERVED_FRAMES, lambda: self.db.execute(count, (rows,)))
         return self.db.execute("SELECT levels FROM seen").fetchall()
 
 
@@ -136,11 +137,10 @@ def test_command_of_another_class_has_the_same_outcomes_with_a_new_connection(me
     assert expected[-1] == caller.call(500)
 
 
-def test_fresh_run_further_down_keeps_the_result_of_a_recursive_function():
-    """The first statement runs again where the second one is, and only on some members."""
-    deep = Deep()
-    deep.db.execute("INSERT INTO item (value) VALUES (0)")
-    assert deep.nest_then_show_changes(500) == [(500,)]
+def test_fresh_run_further_down_keeps_the_result_of_a_recursive_function(monkeypatch):
+    """The second statement takes more than a quarter of the steps, so the first one runs again at its depth."""
+    monkeypatch.setattr(database, "MAX_STEPS", 200_000)
+    assert Deep().nest_then_count(500, 6_000) == [(500,)]
 
 
 def test_endless_recursion_of_a_function_fails_its_statement():

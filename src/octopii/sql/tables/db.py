@@ -39,10 +39,10 @@ class _TupleRows:
 
     @row_factory.setter
     def row_factory(self, _factory: object) -> None:
-        text = "self.db has no row_factory: rows are tuples, so unpack them, as in [Order(*row) for row in cursor]"
+        remedy = ", as in [Order(*row) for row in cursor]"
         if is_in_effect(DB_REMEDIES_VERSION):
-            text += "; for dicts, use dict(zip(names, row)) with names = [column[0] for column in cursor.description]"
-        raise AttributeError(text)
+            remedy = "; for dicts, use dict(zip([column[0] for column in cursor.description], row))"
+        raise AttributeError(f"self.db has no row_factory: rows are tuples, so unpack them{remedy}")
 
 
 class Cursor(_TupleRows):
