@@ -16,6 +16,9 @@ Equal results on every host:
 
     restrictions        refuses what could differ between hosts, or outlast a transaction
     connection_state    keeps what a connection remembers from deciding a result
+    column_names        replaces the names that SQLite gives to columns at random
+    pragma_tables       `pragma_table_info` with those names
+    search_values       refuses the values of FTS5 that belong to one connection
     vfs                 gives SQLite the replicated time, and its files
     result_codes        tells the errors that are results from the faults of this host
     changes             a hash of the rows that a transaction changes, which the members compare
@@ -33,6 +36,7 @@ Functions:
     calls               lets SQLite call functions in Python
     mathematics         `sin`, `pow` and the like, with the same digits on every host
     ranking             the same for the rank of FTS5
+    percentiles         the same for `percentile` and `median`
     search_limit        refuses a search that would take too long to rank one row
     patterns            `REGEXP` in linear time
     python_patterns     the same with the results of Python, for Django and SQLAlchemy

@@ -70,10 +70,13 @@ def _arc_tangent(y: float, x: float) -> float | None:
     return math.atan2(y, x) if _is_special(y, x) else _compute("atan2", y, x)
 
 
+def is_number(value: Value) -> bool:
+    """Whether SQLite's functions take an argument for a number."""
+    return isinstance(value, int | float) or (isinstance(value, str) and _NUMBER.fullmatch(value) is not None)
+
+
 def _call(function: Callable[..., float | None], *values: Value) -> float | None:
-    if all(isinstance(each, int | float) or (isinstance(each, str) and _NUMBER.fullmatch(each)) for each in values):
-        return function(*map(float, values))
-    return None
+    return function(*map(float, values)) if all(map(is_number, values)) else None
 
 
 _SAME_IN_MPMATH: Final = (

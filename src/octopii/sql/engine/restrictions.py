@@ -3,18 +3,21 @@
 SQLite asks for each table, function and setting of a statement when it prepares it.
 """
 
+import re
 from collections.abc import Iterator
 from functools import partial
-from typing import Final, NoReturn
+from typing import Any, Final, NoReturn
 
 import apsw
 
 from octopii.sql.engine.connection_state import AUTOMERGE_ROW_ID, ConnectionState
+from octopii.sql.engine.pragma_tables import PRAGMA_TABLES
 from octopii.sql.engine.ranking import bm25
-from octopii.sql.engine.search_limit import SearchLimit, may_rank
+from octopii.sql.engine.search_limit import FIND_INDEXES, SearchLimit, may_rank
+from octopii.sql.engine.search_values import check_columns, check_locales
 from octopii.sql.flags import FLAGS, QUERY_ONLY
 from octopii.sql.messages import Parameters, Value
-from octopii.sql.tokens import first_word, tokens
+from octopii.sql.tokens import first_word, token_matches
 from octopii.version import DB_REMEDIES_VERSION, FEWER_RESTRICTIONS_VERSION, PRAGMAS_VERSION, SEARCH_LIMIT_VERSION
 
 MAX_ROW_ID: Final = 2**63 - 1
@@ -54,6 +57,8 @@ _BUILD_PRAGMAS: Final = frozenset({"auto_vacuum", "compile_options", "max_page_c
 # For each date function, the number of arguments before its modifiers.
 _DATE_FUNCTIONS: Final = {"date": 1, "datetime": 1, "julianday": 1, "strftime": 2, "time": 1, "unixepoch": 1}
 _LOCAL_MODIFIERS: Final = ("localtime", "utc")
+_MODIFIER_CHARACTERS: Final = len("localtime\0")
+_PLACEHOLDER: Final = re.compile(r"[:@$#][\w$\x80-\U0010ffff]+")  # as in SQLite, all signs beyond ASCII are letters
 _QUOTES: Final = "'\"`[]"
 
 _WRITES: Final = frozenset({apsw.SQLITE_INSERT, apsw.SQLITE_UPDATE, apsw.SQLITE_DELETE})
@@ -74,6 +79,8 @@ class Restrictions:
     def __init__(self, *, is_replicated: bool) -> None:
         self._is_replicated = is_replicated
         self._has_functions = False
+        self._may_have_index = False  # of FTS5
+        self._connection: apsw.Connection | None = None
         self._state: ConnectionState | None = None
         self._search_limit: SearchLimit | None = None
         self._sql = ""
@@ -92,6 +99,10 @@ class Restrictions:
         self.has_prepared_rank: bool = False
         """Whether the connection may have cached a statement with `bm25`, for which SQLite will not ask again."""
         self.has_checked_integrity: bool = False
+        self.reads_pragma_table: bool = False
+        """Whether a statement with one of `PRAGMA_TABLES` was compiled. Whoever acts on that resets it."""
+        self.checks_host_values: bool = False
+        """Whether the transaction follows the rules of `HOST_VALUES_VERSION`."""
         self.schema_owner: str = ""
         """The class whose scripts have created the tables, once these have run. Nothing else may change the schema."""
 
@@ -100,7 +111,9 @@ class Restrictions:
 
         A connection has only one authorizer and one update hook, so these also inform its `state`.
         """
+        self._connection = connection
         self._state = state
+        self._may_have_index = state is not None and state.has_full_text
         self.has_prepared_rank, self._has_functions = False, has_functions
         # Without a function, SQLite would not ask, and say "no such function".
         names = {"regexp"}
@@ -129,10 +142,28 @@ class Restrictions:
             self._refuse("VACUUM is refused: SQLite uses free pages again, and a backup can be compacted")
         only_modifiers = cluster_version >= FEWER_RESTRICTIONS_VERSION
         lower = sql.lower()
-        if _may_use_dates(lower) and _uses_local_time(sql, parameters, only_modifiers=only_modifiers):
+        if _may_use_dates(lower) and _uses_local_time(
+            sql, parameters, only_modifiers=only_modifiers, as_in_sqlite=self.checks_host_values
+        ):
             self._refuse("the modifiers 'localtime' and 'utc' are refused: use UTC, and convert it in your program")
         if may_rank(lower) and word != "explain":
             self._check_search(sql, parameters)
+        if "fts5_locale" in lower and self.checks_host_values and (reason := check_locales(sql, self._find_indexes())):
+            self._refuse(reason)
+
+    def _find_indexes(self) -> set[str]:
+        """Return the tables of FTS5 in lower case, including those that the transaction has created."""
+        return {name.decode(errors="replace").lower() for (name,) in self.query(FIND_INDEXES, [])}
+
+    def query(self, sql: str, parameters: Parameters) -> list[Any]:
+        """Run a statement of our own, even within another one. Nothing is refused, and its steps do not count."""
+        assert self._connection is not None
+        was_lifted = self.is_lifted
+        self.is_lifted = True
+        try:
+            return self._connection.execute(sql, parameters, can_cache=False).fetchall()
+        finally:
+            self.is_lifted = was_lifted
 
     def _check_search(self, sql: str, parameters: Parameters) -> None:
         assert self._search_limit is not None
@@ -161,6 +192,8 @@ class Restrictions:
             raise apsw.exception_for(apsw.SQLITE_READONLY)
         if cursor.is_explain == 1 and self._is_replicated:
             self._refuse(self._only_in_autocommit("EXPLAIN without QUERY PLAN"))
+        if self._may_have_index and self.checks_host_values and (reason := check_columns(cursor, self._find_indexes)):
+            self._refuse(reason)
 
     def _refuse(self, reason: str) -> NoReturn:
         self.reason = reason
@@ -212,11 +245,15 @@ class Restrictions:
             return self._check_function(two.lower())
         if action == apsw.SQLITE_TRANSACTION:
             return "refused: a transaction begins and ends with calls of the connection"
+        if action == apsw.SQLITE_CREATE_VTABLE:
+            self._may_have_index = True
         if action in (apsw.SQLITE_ATTACH, apsw.SQLITE_DETACH):
             return "ATTACH and DETACH are refused: a cluster has one database"
         if action == apsw.SQLITE_INSERT and is_temporary:  # every CREATE inserts into the schema of its database
             return "temporary tables, views and triggers are refused: create ordinary ones, or use WITH"
         module = {apsw.SQLITE_READ: one, apsw.SQLITE_CREATE_VTABLE: two}.get(action, "")
+        if module.lower() in PRAGMA_TABLES:
+            self.reads_pragma_table = True
         if module.lower() == "dbstat" and self._is_replicated:
             return self._only_in_autocommit("dbstat")
         # Dropping and renaming tables changes the statistics, too.
@@ -299,25 +336,37 @@ def _may_use_dates(lower: str) -> bool:
     )
 
 
-def _uses_local_time(sql: str, parameters: Parameters, *, only_modifiers: bool) -> bool:
+def _uses_local_time(sql: str, parameters: Parameters, *, only_modifiers: bool, as_in_sqlite: bool) -> bool:
+    is_local = _is_local_for_sqlite if as_in_sqlite else _is_local_modifier
     values = parameters.values() if isinstance(parameters, dict) else parameters
     lower = sql.lower()
-    if not any(word in lower for word in _LOCAL_MODIFIERS) and not any(map(_is_local_modifier, values)):
+    if not any(word in lower for word in _LOCAL_MODIFIERS) and not any(map(is_local, values)):
         return False
     skipped = _DATE_FUNCTIONS if only_modifiers else dict.fromkeys(_DATE_FUNCTIONS, 0)
-    return any(map(_is_local_modifier, _date_arguments(sql, parameters, skipped)))
+    return any(map(is_local, _date_arguments(sql, parameters, skipped, as_in_sqlite=as_in_sqlite)))
 
 
 def _is_local_modifier(value: Value) -> bool:
     return isinstance(value, str) and value.lower() in _LOCAL_MODIFIERS
 
 
-def _date_arguments(sql: str, parameters: Parameters, skipped: dict[str, int]) -> Iterator[Value]:
+def _is_local_for_sqlite(value: Value) -> bool:
+    """SQLite reads a blob as a text, and stops at the first NUL."""
+    if isinstance(value, bytes):
+        value = value[:_MODIFIER_CHARACTERS].decode(errors="replace")
+    return isinstance(value, str) and value[:_MODIFIER_CHARACTERS].partition("\0")[0].lower() in _LOCAL_MODIFIERS
+
+
+def _date_arguments(
+    sql: str, parameters: Parameters, skipped: dict[str, int], *, as_in_sqlite: bool
+) -> Iterator[Value]:
     """Yield the texts and parameters in the arguments of date functions, after the `skipped` first arguments."""
     numbers: dict[str, int] = {}  # of named placeholders, which may get their values by position
     commas = [-1]  # for each open parenthesis, the commas until its values count; negative if they never do
     highest, before = 0, ""
-    for token in tokens(sql):
+    for match in token_matches(sql):
+        placeholder = _PLACEHOLDER.match(sql, match.start()) if as_in_sqlite else None
+        token = (placeholder or match)[0]
         counts = commas[-1] == 0
         if token == "(":
             commas.append(0 if counts else skipped.get(before.strip(_QUOTES).lower(), -1))
@@ -325,7 +374,7 @@ def _date_arguments(sql: str, parameters: Parameters, skipped: dict[str, int]) -
             commas.pop()
         elif token == "," and not counts:
             commas[-1] -= 1
-        elif token[0] in "?:@$":
+        elif placeholder or token[0] in "?:@$":
             number = int(token[1:] or highest + 1) if token[0] == "?" else numbers.setdefault(token, highest + 1)
             highest = max(highest, number)
             if counts and isinstance(parameters, dict):

@@ -38,7 +38,7 @@ _EXPRESSION_ENDS: Final = frozenset({
     ")", ",", "and", "or", "from", "join", "on", "where", "group", "order", "limit", "select", "values", "returning",
 })  # fmt: skip
 
-_FIND_INDEXES: Final = """
+FIND_INDEXES: Final = """
     SELECT CAST(name AS BLOB) FROM sqlite_schema
     WHERE type = 'table' AND rootpage = 0 AND instr(lower(sql), 'fts5') ORDER BY name
 """
@@ -78,7 +78,7 @@ class SearchLimit:
         self._reason = ""
         self.is_checking = True
         try:
-            for (name,) in self._run(_FIND_INDEXES):
+            for (name,) in self._run(FIND_INDEXES):
                 if (index := name.decode(errors="replace")).lower() in names:
                     self._search(index, [values[at] for at in _find_searches(words, index) if at in values])
         finally:
