@@ -106,7 +106,8 @@ def test_the_replaced_pragma_tables_equal_those_of_sqlite(member, query):
     [
         f"SELECT * FROM {JOIN}",
         "SELECT * FROM wide; -- a note",
-        "SELECT * FROM wide -- a note",
+        "SELECT * FROM wide /* a note",
+        "SELECT * FROM wide WHERE x'ff' != x'fe' || id",
         "SELECT t0.rowid, t1.ID COLLATE NOCASE, t2.id, t3.id, t4.id, t5.id, t6.id FROM " + JOIN,
         f"WITH a AS (SELECT * FROM {JOIN}) SELECT * FROM a UNION ALL SELECT 9, 9, 9, 9, 9, 9, 9 ORDER BY 1 DESC",
     ],

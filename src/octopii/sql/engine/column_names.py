@@ -10,7 +10,8 @@ and no cluster version is needed: each result that changes here was different in
 
 import re
 from collections.abc import Callable, Sequence
-from itertools import count, pairwise
+from contextlib import suppress
+from itertools import count, pairwise, takewhile
 from typing import Any, Final, TypeAlias
 
 import apsw
@@ -18,7 +19,8 @@ import apsw
 from octopii.sql.messages import Parameters, Row
 from octopii.sql.tokens import quote, token_matches, tokens, unquote
 
-Query: TypeAlias = Callable[[str, Parameters], list[Any]]
+Query: TypeAlias = Callable[..., list[Any]]
+"""`Restrictions.query`."""
 
 _COUNTED_NUMBERS: Final = frozenset({"1", "2", "3", "4"})
 _NUMBER: Final = re.compile(r":([0-9]+)")
@@ -80,7 +82,7 @@ class ColumnNames:
         if names[:2] == ["cid", "name"]:
             return self.in_table_info(rows)
         if names[-1:] == ["detail"]:
-            return [(*row[:-1], self.in_message(row[-1], sql)) for row in rows]
+            return [(*row[:-1], row[-1] and self.in_message(row[-1], sql)) for row in rows]
         return rows
 
     def in_new_table(self, sql: str, parameters: Parameters) -> str:
@@ -91,8 +93,8 @@ class ColumnNames:
         # Renaming the columns afterwards would fail beside a broken view. And the length of the first definition
         # would decide where later pages lie. So this looks at the definition that the statement is about to store.
         try:
-            operands = [row[5] for row in self._query(f"EXPLAIN {sql[:end]}", parameters)]
-        except (apsw.SQLError, apsw.BindingsError, UnicodeDecodeError):  # the statement reports its own mistakes
+            operands = [row[5] for row in self._query(f"EXPLAIN {sql[:end]}", parameters, read=_decodable_rows)]
+        except (apsw.SQLError, apsw.BindingsError):  # the statement reports its own mistakes
             return sql
         definitions = [each for each in operands if each and each.startswith("CREATE TABLE ")]
         if not definitions:  # IF NOT EXISTS has found the table
@@ -103,7 +105,7 @@ class ColumnNames:
         if renumbered == names:
             return sql
         header = f"octopii_columns({', '.join(map(quote, renumbered))})"
-        return f"{sql[:start]} WITH {header} AS ({sql[start:end]}\n) SELECT * FROM octopii_columns{sql[end:]}"
+        return f"{sql[:start]} WITH {header} AS ({sql[start:end]}) SELECT * FROM octopii_columns{sql[end:]}"
 
     def has_random_view(self) -> bool:
         """Whether a view has a column with a random name."""
@@ -117,6 +119,15 @@ class ColumnNames:
         return False
 
 
+def _decodable_rows(cursor: apsw.Cursor) -> list[Any]:
+    """EXPLAIN shows a blob as a text, which need not be UTF-8. The cursor goes on after such a row."""
+    rows: list[Any] = []
+    while True:
+        with suppress(UnicodeDecodeError):
+            rows.extend(cursor)
+            return rows
+
+
 def _find_select(sql: str) -> tuple[int, int] | None:
     """Return where the query of a `CREATE TABLE ... AS` begins and ends; None for any other CREATE."""
     matches = token_matches(sql)
@@ -128,5 +139,6 @@ def _find_select(sql: str) -> tuple[int, int] | None:
         if head[-1] == "as":
             if "table" not in head:
                 return None
-            return match.end(), next((each.start() for each in matches if each[0] == ";"), len(sql))
+            ends = (each.end() for each in takewhile(lambda each: each[0] != ";", matches))
+            return match.end(), max(ends, default=match.end())
     return None

@@ -4,7 +4,7 @@ SQLite asks for each table, function and setting of a statement when it prepares
 """
 
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, Final, NoReturn
 
@@ -18,7 +18,13 @@ from octopii.sql.engine.search_values import check_columns, check_locales
 from octopii.sql.flags import FLAGS, QUERY_ONLY
 from octopii.sql.messages import Parameters, Value
 from octopii.sql.tokens import first_word, token_matches
-from octopii.version import DB_REMEDIES_VERSION, FEWER_RESTRICTIONS_VERSION, PRAGMAS_VERSION, SEARCH_LIMIT_VERSION
+from octopii.version import (
+    DB_REMEDIES_VERSION,
+    FEWER_RESTRICTIONS_VERSION,
+    PRAGMAS_VERSION,
+    SEARCH_LIMIT_VERSION,
+    SURPLUS_PARAMETERS_VERSION,
+)
 
 MAX_ROW_ID: Final = 2**63 - 1
 
@@ -155,13 +161,13 @@ class Restrictions:
         """Return the tables of FTS5 in lower case, including those that the transaction has created."""
         return {name.decode(errors="replace").lower() for (name,) in self.query(FIND_INDEXES, [])}
 
-    def query(self, sql: str, parameters: Parameters) -> list[Any]:
+    def query(self, sql: str, parameters: Parameters, read: Callable[[apsw.Cursor], list[Any]] = list) -> list[Any]:
         """Run a statement of our own, even within another one. Nothing is refused, and its steps do not count."""
         assert self._connection is not None
         was_lifted = self.is_lifted
         self.is_lifted = True
         try:
-            return self._connection.execute(sql, parameters, can_cache=False).fetchall()
+            return read(self._connection.execute(sql, parameters, can_cache=False))
         finally:
             self.is_lifted = was_lifted
 
@@ -184,6 +190,18 @@ class Restrictions:
         self._sql = sql
         self.reason = ""
         self.wrote_max_row_id = False
+
+    def check_rest(self, cursor: apsw.Cursor, rest: str, parameters: Parameters) -> None:
+        """Raise an `apsw.Error` unless the compiled statement may run with the `rest` of the text after it."""
+        if first_word(rest):
+            raise apsw.ExecutionCompleteError("You can only execute one statement at a time.")
+        # apsw keeps surplus parameters for the rest, and so would refuse them only after the statement has run.
+        has_surplus = not isinstance(parameters, dict) and len(parameters) > cursor.bindings_count
+        if has_surplus and self._cluster_version >= SURPLUS_PARAMETERS_VERSION:
+            raise apsw.BindingsError(
+                f"Incorrect number of bindings supplied. The current statement uses {cursor.bindings_count}, and there "
+                f"are {len(parameters)} supplied."
+            )
 
     def check_prepared(self, cursor: apsw.Cursor) -> None:
         """Raise an `apsw.Error` if the prepared statement may not run."""
