@@ -6,12 +6,10 @@ rows             prints results as a table, a list, CSV or JSON
 table            lays out such a table
 script           decodes a script, and splits it into statements and dot commands
 runner           sends the statements of a script in few calls, and names the line of an error
-foreign_dumps    translates what dumps write into SQLite's own tables, which a cluster refuses
 restore          copies an SQLite file into the cluster
 dump             prints an SQLite file as SQL
 contents         the steps that create the contents of an SQLite file again, for both of these
-virtual_tables   the same for full-text indexes and R-trees
-steps            statements and rows on their way from one database to another
+steps            sends such steps to the cluster
 """
 
 from octopii.cli.sql.command import sql

@@ -6,8 +6,8 @@ from typing import NamedTuple
 
 import apsw
 
-from octopii.cli.sql.steps import Rows, Step, quote, reading, select_rows
-from octopii.cli.sql.virtual_tables import VirtualTable, shadow_table_owner
+from octopii.sql.dumps.steps import Rows, Step, quote, reading, table_rows
+from octopii.sql.dumps.virtual_tables import VirtualTable, shadow_table_owner
 
 SCHEMA_QUERY = "SELECT type, name, tbl_name, sql FROM sqlite_schema WHERE sql NOT NULL AND name NOT GLOB 'sqlite_*'"
 """Selects the fields of `SchemaEntry` for all that users have created."""
@@ -48,27 +48,6 @@ def drop_statements(schema: Sequence[SchemaEntry]) -> Iterator[str]:
     for entry in sorted(schema, key=lambda entry: not entry.is_virtual):
         if entry.type in ("table", "view") and entry not in shadows:
             yield f"DROP {entry.type.upper()} IF EXISTS {quote(entry.name)}"
-
-
-def table_rows(source: apsw.Connection, name: str) -> Rows:
-    """Return the rows of an ordinary table. They have their row ids, unless inserting them leads to the same."""
-    described = source.execute("SELECT name, hidden FROM pragma_table_xinfo(?, 'main')", (name,)).fetchall()
-    columns = [str(column) for column, hidden in described if not hidden]
-    free = [alias for alias in ("rowid", "_rowid_", "oid") if all(alias != str(one).lower() for one, _ in described)]
-    origin = f"main.{quote(name)} NOT INDEXED"
-    if free and _has_hidden_row_ids(source, name):
-        numbered = f"SELECT min({free[0]}) = 1 AND max({free[0]}) = count(*) FROM {origin}"
-        if source.execute(numbered).get == 0:
-            return Rows(name, [free[0], *columns], select_rows(source, [free[0], *columns], origin))
-    return Rows(name, None, select_rows(source, columns, origin))
-
-
-def _has_hidden_row_ids(source: apsw.Connection, name: str) -> bool:
-    """Whether a table has row ids that are none of its columns. Every other primary key has an index."""
-    query = """SELECT NOT (SELECT wr FROM pragma_table_list(?1) WHERE schema = 'main') AND (
-        NOT EXISTS (SELECT 1 FROM pragma_table_info(?1, 'main') WHERE pk)
-        OR EXISTS (SELECT 1 FROM pragma_index_list(?1, 'main') WHERE origin = 'pk'))"""
-    return bool(source.execute(query, (name,)).get)
 
 
 class Contents:

@@ -7,10 +7,10 @@ from collections.abc import Iterator, Sequence
 from itertools import chain
 from typing import Final
 
-from octopii.cli.sql.contents import Contents, SchemaEntry, drop_statements, open_file, table_rows
-from octopii.cli.sql.steps import RawText, Step
-from octopii.cli.sql.virtual_tables import IndexNotRebuildable
+from octopii.cli.sql.contents import Contents, SchemaEntry, drop_statements, open_file
 from octopii.cli.terminal import escape_controls, join_lines, write_bytes
+from octopii.sql.dumps.steps import RawText, Step, table_rows
+from octopii.sql.dumps.virtual_tables import IndexNotRebuildable
 from octopii.sql.messages import Value
 from octopii.sql.tokens import StatementSplitter
 

@@ -4,9 +4,10 @@ import os
 import sqlite3
 
 from octopii.cli.sql.contents import SCHEMA_QUERY, Contents, SchemaEntry, drop_statements, open_file
-from octopii.cli.sql.steps import quote, send
+from octopii.cli.sql.steps import send
 from octopii.cli.terminal import progress_bar
 from octopii.sql import Connection
+from octopii.sql.dumps.steps import quote
 
 _NAMES_SHOWN = 3
 

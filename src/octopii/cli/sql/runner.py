@@ -4,25 +4,16 @@ Within a transaction that the script has begun, a run of INSERTs of constants in
 """
 
 import contextlib
-import re
 import sqlite3
 from collections.abc import Callable, Iterator
-from typing import Final
 
 import apsw
 
-from octopii.cli.sql.foreign_dumps import NAME, DumpTranslator
 from octopii.cli.sql.script import Piece, place
-from octopii.cli.sql.steps import BATCH_BYTES, Step, error_at, reading, send
+from octopii.cli.sql.steps import error_at, send
 from octopii.sql import Connection, Cursor
-
-# An INSERT whose rows depend on nothing in the database, as dumps write them. For `(?!)`, see `NAME`.
-_CONSTANT_INSERT: Final = re.compile(
-    rf"""(insert\ into\ {NAME}\s*+(?:\((?:{NAME}|[\s,]|(?!))*+\)\s*+)?values)\s*+
-    (\((?:'[^']*+'|[-+.,|()\s\d]++|(?:null|inf|x|e|replace|char|unistr|cast|as|text)(?![a-z_])|(?!))*+);?""",
-    re.IGNORECASE | re.VERBOSE,
-)
-_INFINITY: Final = re.compile(r"('[^']*+')|Inf")  # some dumps have this word, which SQLite does not read
+from octopii.sql.dumps.foreign import CONSTANT_INSERT, DumpTranslator, spell_infinity
+from octopii.sql.dumps.steps import BATCH_BYTES, Step, reading
 
 
 class ScriptRunner:
@@ -52,11 +43,8 @@ class ScriptRunner:
             self._send(steps, piece)
         if not is_sent:
             return
-        found = _CONSTANT_INSERT.fullmatch(piece.text)
-        if found and "Inf" in found[2]:
-            rows = _INFINITY.sub(lambda match: match[1] or "9e999", found[2])
-            piece = Piece(piece.text[: found.start(2)] + rows, piece.last_line)
-            found = _CONSTANT_INSERT.fullmatch(piece.text)
+        piece = Piece(spell_infinity(piece.text), piece.last_line)
+        found = CONSTANT_INSERT.fullmatch(piece.text)
         if found and self._merges and self._has_begun and self._db.in_transaction:
             if found[1] != self._insert or self._pending_characters + len(piece.text) > BATCH_BYTES:
                 self._send_pending()

@@ -12,7 +12,7 @@ from typing import Final
 
 import apsw
 
-from octopii.cli.sql.steps import Rows, Step, quote, quote_all, select_rows
+from octopii.sql.dumps.steps import Rows, Step, quote, quote_all, select_rows
 from octopii.sql.tokens import token_matches, unquote
 
 _IDS_PER_STATEMENT = 1000

@@ -19,14 +19,19 @@ from typing import Final
 
 import apsw
 
-from octopii.cli.sql.contents import table_rows
-from octopii.cli.sql.steps import Step, quote, reading
-from octopii.cli.sql.virtual_tables import VirtualTable, shadow_table_owner
+from octopii.sql.dumps.steps import Step, quote, reading, table_rows
+from octopii.sql.dumps.virtual_tables import VirtualTable, shadow_table_owner
 from octopii.sql.tokens import first_word, tokens, unquote
 
 # Python 3.11.2 needs `(?!)`, which never matches, to give back a quote that is not closed.
 NAME: Final = r"""(?:(?:"[^"]*+"|(?!))++|(?:'[^']*+'|(?!))++|(?:`[^`]*+`|(?!))++|\[[^\]]*+\]|[\w$]++)"""
 """The pattern of a name, with or without quotes."""
+
+CREATE_SEQUENCES: Final = (
+    "CREATE TABLE octopii_sequence (id INTEGER PRIMARY KEY AUTOINCREMENT)",
+    "DROP TABLE octopii_sequence",
+)
+"""Lets SQLite create the table `sqlite_sequence`, if it is missing."""
 
 _TARGET: Final = re.compile(
     rf"(insert into|delete from|create table|drop table|analyze|pragma) (?:if (?:not )?exists )?(?:main\.)?({NAME})",
@@ -36,8 +41,23 @@ _SCHEMA_TABLES: Final = ("sqlite_schema", "sqlite_master")
 _DECLARATION: Final = re.compile(r"[^(]*\(type,name,tbl_name,rootpage,sql\) ?VALUES ?(\('table',.*\))", re.DOTALL)
 _DELETION: Final = re.compile(rf"DELETE FROM sqlite_schema WHERE name=({NAME}) AND type='table';")
 
+# An INSERT whose rows depend on nothing in the database, as dumps write them. For `(?!)`, see `NAME`.
+CONSTANT_INSERT: Final = re.compile(
+    rf"""(insert\ into\ {NAME}\s*+(?:\((?:{NAME}|[\s,]|(?!))*+\)\s*+)?values)\s*+
+    (\((?:'[^']*+'|[-+.,|()\s\d]++|(?:null|inf|x|e|replace|char|unistr|cast|as|text)(?![a-z_])|(?!))*+);?""",
+    re.IGNORECASE | re.VERBOSE,
+)
+_INFINITY: Final = re.compile(r"('[^']*+')|Inf")  # some dumps have this word, which SQLite does not read
 
-def _verb_and_target(sql: str) -> tuple[str, str]:
+
+def spell_infinity(sql: str) -> str:
+    """Return a statement with a number in place of each Inf among the constants that it inserts."""
+    if "Inf" in sql and (found := CONSTANT_INSERT.fullmatch(sql)):
+        return sql[: found.start(2)] + _INFINITY.sub(lambda match: match[1] or "9e999", sql[found.start(2) :])
+    return sql
+
+
+def verb_and_target(sql: str) -> tuple[str, str]:
     """Return a pair such as ("insert into", "Orders"). Without a match of `_TARGET`, it has only the first word."""
     if found := _TARGET.match(sql):
         return found[1].lower(), unquote(found[2])
@@ -75,7 +95,7 @@ class DumpTranslator:
 
     def translate(self, sql: str, *, in_transaction: bool) -> tuple[Iterator[Step] | None, bool]:
         """Return the steps to run first, if any, and whether the statement itself goes to the cluster."""
-        verb, name = _verb_and_target(sql)
+        verb, name = verb_and_target(sql)
         key = name.lower()
 
         # A dump declares its virtual tables while the schema is writable. When the dump turns the pragma off again, the
@@ -144,10 +164,7 @@ class DumpTranslator:
         if not self._is_schema_writable:
             return None
         if verb == "create table" and key == "sqlite_sequence":
-            return [
-                "CREATE TABLE octopii_sequence (id INTEGER PRIMARY KEY AUTOINCREMENT)",
-                "DROP TABLE octopii_sequence",
-            ]
+            return list(CREATE_SEQUENCES)
         if found := _DELETION.match(sql):
             return [f"DROP TABLE IF EXISTS {quote(unquote(found[1]))}"]
         if verb == "insert into" and key in _SCHEMA_TABLES and (found := _DECLARATION.match(sql)):
