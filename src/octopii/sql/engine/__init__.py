@@ -28,6 +28,7 @@ Equal results on every host:
 Statements that fail before they do harm:
 
     budget              the work that a write may do in the log without a trial
+    script_steps        the further steps that a script gets for the rows of its database
     recursion           bounds a recursion of triggers
     lost_blocks         finds the hits that FTS3 and FTS4 could not store
 

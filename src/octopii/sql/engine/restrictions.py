@@ -6,7 +6,7 @@ SQLite asks for each table, function and setting of a statement when it prepares
 import re
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NoReturn, TypeAlias
 
 import apsw
 
@@ -27,6 +27,9 @@ from octopii.version import (
 )
 
 MAX_ROW_ID: Final = 2**63 - 1
+
+ActionCheck: TypeAlias = Callable[[int, str, str], str]
+"""Gets an action of SQLite's authorizer and its two names. Returns why it is refused, or an empty text."""
 
 # The last digit of their results depends on the host's mathematical library.
 _INEXACT_FUNCTIONS: Final = frozenset({
@@ -111,6 +114,8 @@ class Restrictions:
         """Whether the transaction follows the rules of `HOST_VALUES_VERSION`."""
         self.schema_owner: str = ""
         """The class whose scripts have created the tables, once these have run. Nothing else may change the schema."""
+        self.check_script: ActionCheck | None = None
+        """The further rules of the script that runs."""
 
     def install(self, connection: apsw.Connection, state: ConnectionState | None, *, has_functions: bool) -> None:
         """Watch the statements of a connection. If it `has_functions` (`calls.py`), those are not refused.
@@ -277,6 +282,8 @@ class Restrictions:
         # Dropping and renaming tables changes the statistics, too.
         if action in _WRITES and one.startswith("sqlite_stat") and (by or "sqlite_stat" in self._sql.lower()):
             return f"{one} is changed only by ANALYZE"
+        if self.check_script is not None:
+            return self.check_script(action, one, two)
         return self.schema_owner and self._check_fixed_schema(action, one)
 
     def _check_fixed_schema(self, action: int, name: str) -> str:
