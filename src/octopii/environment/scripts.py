@@ -35,3 +35,7 @@ class ScriptWatch:
 
     timer: Callable[[], float] = float
     running: RunningScript | None = None
+
+
+class ScriptError(ValueError):
+    """A script fails, or is not the one that has run. The text names it, and says what to do."""
