@@ -16,6 +16,8 @@ TABLES = """
     CREATE TABLE pair (one, two, PRIMARY KEY (one)) WITHOUT ROWID;
     CREATE TABLE ticket (id INTEGER PRIMARY KEY AUTOINCREMENT, holder UNIQUE);
     INSERT INTO ticket (holder) VALUES ('taken');
+    CREATE TABLE dated (at DEFAULT CURRENT_DATE CHECK (length(at) = 10), until DEFAULT CURRENT_DATE);
+    CREATE TABLE past (at CHECK ((at) < CURRENT_DATE));
     CREATE INDEX old ON archive (name);
     CREATE VIEW broken AS SELECT * FROM absent;
     INSERT INTO item VALUES (1, 'first');
@@ -69,6 +71,15 @@ def restored(scripts, new_scripts):
         (["ALTER TABLE item ADD loud AS (upper(name))", INDEX], 0),
         (["ALTER TABLE main.item ADD COLUMN price CHECK (price > 0)"], 1),
         (["ALTER TABLE exact ADD note TEXT"], 1),
+        ([f"BEGIN IMMEDIATE; {INDEX}; COMMIT"], 1),
+        ([f"PRAGMA foreign_keys=OFF; BEGIN; {INDEX}; PRAGMA foreign_key_check; END; PRAGMA foreign_keys=ON"], 1),
+        ([f"PRAGMA foreign_keys=OFF; ALTER TABLE item ADD ticket REFERENCES ticket; {INDEX}"], 1),
+        ([f"PRAGMA foreign_keys=OFF; ALTER TABLE item ADD ticket REFERENCES ticket DEFAULT 1; {INDEX}"], 0),
+        ([f"ALTER TABLE item ADD ticket REFERENCES ticket DEFAULT NULL; {INDEX}"], 1),
+        (["ALTER TABLE dated ADD price CHECK (price > 0)"], 1),
+        (["ALTER TABLE past ADD price CHECK (price > 0)"], 0),
+        (["ALTER TABLE empty ADD since CHECK (since < CURRENT_TIMESTAMP)"], 0),
+        (["ALTER TABLE empty ADD luck CHECK (luck < abs(random()))"], 0),
     ],
 )
 def test_scripts_run_ahead_up_to_the_last_slow_one_before_any_that_changes_rows(scripts, count):

@@ -1,4 +1,4 @@
-"""The manual's recipes for search texts, backfills and erased words do what they say."""
+"""The manual's recipes for search texts, scripts, backfills and erased words do what they say."""
 
 import contextlib
 from unittest.mock import Mock
@@ -12,10 +12,10 @@ from octopii.testing import migrate_state
 from tests.manual.documents import blocks
 
 
-def recipe(page, language, words, without="\0"):
+def recipe(page, language, words, without="\0", file=__file__):
     (text,) = [text for text in blocks(f"docs/{page}.md", language) if words in text]
     text = "\n".join(line for line in text.splitlines() if without not in line)
-    exec(text, names := {"__name__": __name__})
+    exec(text, names := {"__name__": __name__, "__file__": file})
     return names
 
 
@@ -43,6 +43,22 @@ def articles():
 )
 def test_a_caller_can_search_for_any_text(articles, text, found):
     assert articles.find(text) == found
+
+
+def test_scripts_in_files_replace_a_table(tmp_path):
+    """The second file is saved as Windows does it."""
+    earlier = recipe("tables", "python", "def test_a_sale")["Shop"]()
+    earlier.db.execute("INSERT INTO orders (customer, seat) VALUES ('Ann', 'A1')")
+    (replacement,) = blocks("docs/tables.md", "sql")
+    folder = tmp_path / "migrations"
+    folder.mkdir()
+    (folder / "001_orders.sql").write_text(earlier.schema[0], encoding="utf-8")
+    (folder / "002_any_case.sql").write_text(replacement, encoding="utf-8-sig", newline="\r\n")
+
+    later = recipe("tables", "python", "MIGRATIONS", file=tmp_path / "shop.py")["Shop"]
+    shop = migrate_state(later(), earlier)
+    found = shop.db.execute("SELECT seat FROM orders INDEXED BY orders_by_customer WHERE customer = 'ann'")
+    assert found.fetchall() == [("A1",)]
 
 
 def test_a_backfill_resumes_and_covers_the_rows_that_are_written_meanwhile():

@@ -6,6 +6,8 @@ import pytest
 
 from octopii import sql
 from octopii.program.code_hash import code_hash
+from octopii.sql import pages
+from octopii.sql.engine.database import MAX_VALUE_BYTES
 from octopii.sql.messages import Execute, Failure, Statement, decode_reply, encode
 from octopii.state_machine import ClockDriver
 from octopii.testing import ManualClock, migrate_state
@@ -48,23 +50,14 @@ def test_changed_script_is_refused(schema):
         migrate_state(variant(earlier=schema)(), filled(1))
 
 
-@pytest.mark.parametrize("script", [f"-- books\n{' '.join(FIRST.split())}", "\ufeff" + FIRST.replace("\n", "\r\n")])
-def test_comments_and_line_ends_are_no_change(script):
+@pytest.mark.parametrize(
+    "script", [f"-- books\n{' '.join(FIRST.split())}", "\ufeff" + FIRST.replace("\n", "\r\n"), FIRST.removesuffix(";")]
+)
+def test_comments_line_ends_and_the_last_semicolon_are_no_change(script):
     """An editor may have saved the file of a script differently."""
     cls = variant(earlier=[script])
     assert cls().keys() == []
     assert migrate_state(cls(), filled(1)).keys() == [1]
-
-
-@pytest.mark.parametrize(
-    "value", ["datetime()", "CURRENT_DATE", "unixepoch('now')", "random()", "randomblob(4)", "t()"]
-)
-def test_script_has_no_clock_and_no_random_numbers(value):
-    """Without a row, nothing is evaluated, so only the deploy can find it."""
-    time = sql.Function("t", lambda context: context.now(), arguments=0, takes_context=True)
-    cls = variant(f"UPDATE entry SET value = {value}", sql_functions=[time])
-    with pytest.raises(ValueError, match="no clock and no random numbers"):
-        migrate_state(cls(), filled(1))
 
 
 def test_script_can_create_what_reads_the_clock_later():
@@ -134,16 +127,48 @@ def test_script_that_renames_the_original_before_dropping_it_is_refused():
         variant(script)()
 
 
-def test_script_with_its_own_transaction_names_the_remedy():
-    """A dump has these statements."""
-    with pytest.raises(TypeError, match="leave out BEGIN"):
-        variant("BEGIN TRANSACTION; CREATE TABLE x (a); COMMIT;")()
-
-
-def test_script_cannot_touch_the_list_of_scripts():
+@pytest.mark.parametrize(
+    "script",
+    [
+        "DELETE FROM octopii_schema",
+        "UPDATE 'OCTOPII_SCHEMA' SET script = ''",
+        "INSERT INTO main.[octopii_schema] VALUES (7, '', 0)",
+        "CREATE TABLE copy AS SELECT script FROM octopii_schema",
+        "DROP TABLE 'octopii_schema'",
+        "ALTER TABLE 'octopii_schema' RENAME TO mine",
+        "ALTER TABLE octopii_schema ADD note",
+        "CREATE TABLE IF NOT EXISTS octopii_schema (a)",
+        "CREATE UNIQUE INDEX one ON octopii_schema (rows_hash)",
+        "CREATE TRIGGER skip BEFORE INSERT ON octopii_schema BEGIN SELECT raise(IGNORE); END",
+        "CREATE TRIGGER t AFTER INSERT ON entry BEGIN DELETE FROM octopii_schema; END; INSERT INTO entry VALUES (1, 1)",
+    ],
+)
+def test_script_cannot_touch_the_list_of_scripts(script):
     """The program could not restore its own snapshot."""
     with pytest.raises(TypeError, match="belongs to Octopii"):
-        variant("DELETE FROM octopii_schema")()
+        variant(script)()
+
+
+@pytest.mark.parametrize("value", ["'octopii_schema'", "'USING fts4'", "(SELECT 'using' 'fts4')", "1 /* USING fts3 */"])
+def test_text_may_look_like_what_is_refused(value):
+    assert variant(f"INSERT INTO entry VALUES (1, {value}); ANALYZE; REINDEX")().keys() == [1]
+
+
+def test_text_or_comment_that_looks_like_a_drop_leaves_foreign_keys_on():
+    script = "-- DROP TABLE entry\nDELETE FROM entry WHERE value != 'DROP TABLE'"
+    assert migrate_state(variant(script)(), with_child()).select("SELECT * FROM child") == "[]"
+
+
+def test_scripts_together_may_exceed_the_limit_of_a_result(monkeypatch):
+    """The program could not restore its own snapshot."""
+    cls = variant(*["SELECT 1 --" + "-" * 600] * 2)
+    monkeypatch.setattr(pages, "MAX_RESULT_BYTES", 1000)
+    assert migrate_state(cls(), cls()).keys() == []
+
+
+def test_script_that_is_too_long_to_record_names_the_remedy():
+    with pytest.raises(TypeError, match=r"MAX_VALUE_BYTES.*\.import"):
+        variant("--" + "-" * MAX_VALUE_BYTES)()
 
 
 def test_client_can_analyze():

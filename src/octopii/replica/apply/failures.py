@@ -1,5 +1,6 @@
 """The reasons for which the apply thread stops its replica."""
 
+from octopii.environment.scripts import ScriptError
 from octopii.errors import CallTimeout, CommandError
 from octopii.program import is_failed_check, is_input_error
 from octopii.replica.apply.state_machine_errors import exception_text
@@ -25,6 +26,8 @@ def local_failure(index: int, error: BaseException, skip_entries: frozenset[int]
 
 def describe_restore_error(error: BaseException) -> str:
     """Say what a restore has raised, with advice if the user's code may have taken its argument for bytes."""
+    if isinstance(error, ScriptError):  # a class with tables has no `restore` of its own to correct
+        return exception_text(error)
     text = f"restore() raised {type(error).__name__}: {exception_text(error)}"
     if isinstance(error, TypeError) or (isinstance(error, AttributeError) and isinstance(error.obj, memoryview)):
         text += " (restore() and migrate() get a memoryview; if your code needs bytes, change it to use bytes(data))"

@@ -9,11 +9,15 @@
     stack          the part of Python's stack that a statement requires
     database       the half with the tables, which also serves SQL clients
     schema         the scripts that create and change the tables
+    script_text    what has to run of a script with BEGIN and COMMIT, with pragmas, or from a dump
+    script_run     runs these statements
+    script_keys    checks the foreign keys that a script can have broken
+    counters       lets the copy of a table keep the counter of AUTOINCREMENT
     ahead          the new scripts that a standby runs while the old program serves
     rehearsal      a run of the scripts on an empty database, which finds what they lose or break
     losses         the indexes and triggers that a table loses when a copy replaces it
     transaction    the rows that one command changes
-    writes         an open transaction, of a command or of a script
+    writes         the open transaction of a command
 
 A command changes its fields, rows and jobs together, or none of them. Its first statement begins a transaction. When
 the method has returned and its result is encoded, these steps follow:

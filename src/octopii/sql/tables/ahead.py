@@ -6,22 +6,31 @@ pre-copy checks this for each transaction, and otherwise the deploy falls back o
 
 Scripts keep their order, because the order of indexes in the schema decides query plans. So only the first new scripts
 can run ahead. Each of them is a small risk of that fallback, so they end with the last one that takes long.
+
+Members run such a script at different entries, so it must not be able to read its time or its random numbers.
 """
 
 import enum
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
+from itertools import pairwise
 from typing import Final, NamedTuple
 
 import apsw
 from msgspec.structs import replace
 
 from octopii.sql.messages import Row, Statement
-from octopii.sql.tokens import quote, split_statements, token_matches, tokens, unquote
+from octopii.sql.tables.script_keys import alters_keys
+from octopii.sql.tables.script_text import ScriptText
+from octopii.sql.tokens import quote, token_matches, tokens, unquote
 
 Read = Callable[[str], list[Row]]
 
 _TABLES: Final = "SELECT name, strict FROM pragma_table_list WHERE schema = 'main' AND type = 'table'"
+_DEFINITIONS: Final = "SELECT name, sql FROM sqlite_schema WHERE type = 'table' AND instr(lower(sql), 'check')"
+_VARYING_FUNCTIONS: Final = (
+    f"SELECT name FROM pragma_function_list WHERE type = 's' AND NOT flags & {apsw.SQLITE_DETERMINISTIC}"
+)
 
 
 class _Work(enum.IntEnum):
@@ -37,15 +46,19 @@ def count_ahead(scripts: Sequence[str], read: Read) -> int:
     is_strict = {str(name).lower(): bool(strict) for name, strict in read(_TABLES)}
     count = 0
     for number, script in enumerate(scripts, 1):
-        work = max((_work_of(text, is_strict) for text in split_statements(script)), default=_Work.NOTHING)
-        if work is _Work.MAY_CHANGE_ROWS:
+        text = ScriptText.parse(script)
+        statements = [each.text for each in text.statements]
+        work = max((_work_of(each, is_strict, read) for each in statements), default=_Work.NOTHING)
+        # The check at the end of such a script may pass now and fail at the switch, when a parent row is gone.
+        checks_keys = text.turns_keys_off and any(map(alters_keys, statements))
+        if work is _Work.MAY_CHANGE_ROWS or checks_keys:
             break
         if work is _Work.READS_ROWS:
             count = number
     return count
 
 
-def _work_of(statement: str, is_strict: Mapping[str, bool]) -> _Work:
+def _work_of(statement: str, is_strict: Mapping[str, bool], read: Read) -> _Work:
     words = [token.lower() for token in tokens(statement)]
     if words[3:4] == ["."]:  # as in ALTER TABLE main.orders
         del words[2:4]
@@ -59,12 +72,30 @@ def _work_of(statement: str, is_strict: Mapping[str, bool]) -> _Work:
             # SQLite checks all rows against a new CHECK, and against any new column of a strict table.
             table = unquote(table)
             is_checked = table in is_strict and (is_strict[table] or "check" in column)
+            if is_checked and _has_varying_check(table, statement, read):
+                return _Work.MAY_CHANGE_ROWS
             return _Work.READS_ROWS if is_checked else _Work.NOTHING
         case ["create", "table", *definition] if "select" not in definition and "values" not in definition:
             return _Work.NOTHING
         case ["create" | "drop", "view", *_]:
             return _Work.NOTHING
     return _Work.MAY_CHANGE_ROWS
+
+
+def _has_varying_check(table: str, addition: str, read: Read) -> bool:
+    """Whether a new or an earlier CHECK of a table may read the time or random numbers. No index can do that."""
+    varying = {str(name).lower() for (name,) in read(_VARYING_FUNCTIONS)}
+    definitions = [addition, *(str(sql) for name, sql in read(_DEFINITIONS) if str(name).lower() == table)]
+    return any(name in varying for definition in definitions for name in _calls_in_checks(definition))
+
+
+def _calls_in_checks(definition: str) -> Iterator[str]:
+    depth = 0  # of the parentheses within a CHECK
+    for word, following in pairwise(token.lower() for token in tokens(definition)):
+        if depth and (following == "(" or word in ("current_date", "current_time", "current_timestamp")):
+            yield unquote(word)
+        if depth or word == "check":
+            depth += (following == "(") - (following == ")")
 
 
 def list_columns(read: Read) -> dict[str, list[str]]:

@@ -2,7 +2,8 @@
 
 The table `octopii_schema` has the number and the text of each script that has run. The others run when a snapshot is
 restored, when a pre-copy ends, or when a new cluster first uses its database. So a script has no place in the log, and
-members run it at different times. That is why it may use neither the date nor random numbers.
+members run it at different times. That is why its date and its random numbers come from a `Moment`, which they share.
+Without one, it may use neither.
 
 For the same reason, no digest of commands covers the rows that a script changes. They differ if members restart with a
 new script one by one, with neither a switch nor a pause. So the table also keeps a hash of these rows, which the
@@ -11,23 +12,23 @@ members compare as they compare a migrated field.
 
 from collections.abc import Sequence
 from contextlib import suppress
-from itertools import pairwise
 from typing import Final
 
 from xxhash import xxh3_64_intdigest
 
-from octopii.environment.scripts import Moment
-from octopii.sql.engine.database import Database
-from octopii.sql.engine.vfs import HOST
+from octopii.environment.scripts import Moment, ScriptError
+from octopii.sql.engine.database import MAX_VALUE_BYTES, Database
 from octopii.sql.messages import Failure, Row, Statement, Value
+from octopii.sql.tables.script_run import ScriptTransaction
 from octopii.sql.tables.writes import OpenWrites
-from octopii.sql.tokens import first_word, split_statements, tokens, unquote
+from octopii.sql.tokens import tokens
 
 _CREATE_SCRIPTS: Final = (
     "CREATE TABLE IF NOT EXISTS octopii_schema "
     "(number INTEGER PRIMARY KEY, script TEXT NOT NULL, rows_hash INTEGER NOT NULL)"
 )
-_READ_SCRIPTS: Final = "SELECT script FROM octopii_schema ORDER BY number"
+_READ_NUMBERS: Final = "SELECT number FROM octopii_schema ORDER BY number"
+_READ_SCRIPT: Final = "SELECT script FROM octopii_schema WHERE number = ?"
 _ADD_SCRIPT: Final = "INSERT INTO octopii_schema VALUES (?, ?, ?)"
 _READ_HASHES: Final = "SELECT rows_hash FROM octopii_schema"
 _READ_SEQUENCES: Final = "SELECT name, seq FROM sqlite_sequence ORDER BY rowid"
@@ -35,28 +36,13 @@ _READ_SEQUENCES: Final = "SELECT name, seq FROM sqlite_sequence ORDER BY rowid"
 _HASH_MASK: Final = (1 << 63) - 1
 """SQLite's integers have a sign."""
 
-_FOREIGN_KEYS: Final = """
-    SELECT DISTINCT child.name, reference."table", parent.name IS NOT NULL
-    FROM sqlite_schema AS child
-    JOIN pragma_foreign_key_list(child.name) AS reference
-    LEFT JOIN sqlite_schema AS parent ON parent.type = 'table' AND parent.name = reference."table" COLLATE NOCASE
-    WHERE child.type = 'table'
-    ORDER BY 1, 2
-"""
-"""Lists each table with each one that it refers to, and whether that one exists."""
-
-_FIRST_ORPHAN: Final = "SELECT parent FROM pragma_foreign_key_check(?) LIMIT 1"
-
-
-class _ScriptError(Exception):
-    """A script cannot run. The text says why."""
-
 
 def count_applied(database: Database, owner: str, schema: Sequence[str]) -> int:
-    """Return how many scripts of the class `owner` have run on a database. Raises `ValueError` if they were others."""
+    """Return how many scripts of the class `owner` have run on a database. Raises `ScriptError` for other ones."""
     writes = OpenWrites(database, time=0.0, seed=0)
     _run(writes, _CREATE_SCRIPTS)
-    applied = [str(script) for (script,) in _run(writes, _READ_SCRIPTS)]
+    # Together, the scripts may exceed the limit of one result.
+    applied = [str(_run(writes, _READ_SCRIPT, number)[0][0]) for (number,) in _run(writes, _READ_NUMBERS)]
     _commit(database)
     _require_unchanged(owner, schema, applied)
     return len(applied)
@@ -68,11 +54,25 @@ def script_name(owner: str, number: int) -> str:
 
 
 def run_script(database: Database, owner: str, number: int, script: str, moment: Moment | None = None) -> None:
-    """Run and record the next script. Raises `ValueError`, and `OSError` for a fault."""
+    """Run and record the next script. Raises `ScriptError`, and `OSError` for a fault."""
+    transaction = ScriptTransaction(database, number, moment)
     try:
-        _run_script(database, number, script)
-    except _ScriptError as error:
-        raise ValueError(f"{script_name(owner, number)} fails: {error}") from None
+        _require_storable(script)
+        with database.running_script(transaction.check_action):
+            transaction.run(script)
+            assert database.row_changes is not None
+            transaction.query(_ADD_SCRIPT, number, script, database.row_changes.total & _HASH_MASK)
+            _commit(database)
+    except ScriptError as error:
+        raise ScriptError(f"{script_name(owner, number)} fails: {error}") from None
+
+
+def _require_storable(script: str) -> None:
+    if len(script.encode(errors="replace")) > MAX_VALUE_BYTES:
+        raise ScriptError(
+            f"it has more than {MAX_VALUE_BYTES:,} bytes (MAX_VALUE_BYTES): keep only the statements that create the "
+            "tables, and load the rows with .import in octopii sql"
+        )
 
 
 def hash_of_scripts(database: Database) -> int:
@@ -83,13 +83,13 @@ def hash_of_scripts(database: Database) -> int:
 def hash_of_sequences(database: Database) -> int:
     """Return a hash of the counters of AUTOINCREMENT. SQLite does not report them as changed rows."""
     rows: list[Row] = []
-    with suppress(_ScriptError):  # no table has that keyword
+    with suppress(ScriptError):  # no table has that keyword
         rows = read_rows(database, _READ_SEQUENCES)
     return xxh3_64_intdigest(ascii(rows).encode())
 
 
 def read_rows(database: Database, sql: str) -> list[Row]:
-    """Run a query of our own, between two transactions."""
+    """Run a query of our own, between two transactions. Raises `ScriptError`."""
     try:
         return _run(OpenWrites(database, time=0.0, seed=0), sql)
     finally:
@@ -97,75 +97,32 @@ def read_rows(database: Database, sql: str) -> list[Row]:
 
 
 def _require_unchanged(owner: str, schema: Sequence[str], applied: list[str]) -> None:
-    """Raise `ValueError` unless the schema begins with the applied scripts. Comments and spaces may differ."""
+    """Raise `ScriptError` unless the schema begins with the applied scripts."""
     for number, script in enumerate(applied):
-        if number == len(schema) or list(tokens(script)) != list(tokens(schema[number])):
-            raise ValueError(
+        if number == len(schema) or _essence(script) != _essence(schema[number]):
+            raise ScriptError(
                 f"{script_name(owner, number)} is missing, or is not the script that has run on this database; if this "
                 "program is older than the data, start the later one; otherwise put the script back, and append the "
                 f"change as a new one (in development, octopii dev --reset begins anew): {script!r:.300}"
             )
 
 
-def _run_script(database: Database, number: int, script: str) -> None:
-    words = [unquote(token).lower() for token in tokens(script)]
-    pairs = set(pairwise(words))
-    if "octopii_schema" in words:
-        raise _ScriptError("the table octopii_schema belongs to Octopii: leave it out")
-    if ("using", "fts3") in pairs or ("using", "fts4") in pairs:
-        raise _ScriptError("FTS3 and FTS4 lose hits of very common words: use FTS5")
-
-    # SQLite's way to change a column is to copy the table, drop the original, and rename the copy. With foreign keys,
-    # DROP TABLE would first delete each row, and a cascade would take the rows of other tables with them.
-    drops_table = ("drop", "table") in pairs
-    HOST.has_read_time = False
-    writes = OpenWrites(database, time=0.0, seed=0, foreign_keys=not drops_table)
-    for text in split_statements(script):
-        _run_statement_of_script(writes, text)
-    if HOST.has_read_time or database.used_random:
-        raise _ScriptError("a script has no clock and no random numbers: write a constant, or set them in a command")
-    if drops_table:
-        _check_foreign_keys(writes)
-    assert database.row_changes is not None
-    _run(writes, _ADD_SCRIPT, number, script, database.row_changes.total & _HASH_MASK)
-    _commit(database)
-
-
-def _run_statement_of_script(writes: OpenWrites, text: str) -> None:
-    word = first_word(text)
-    if word in ("begin", "commit", "end"):
-        raise _ScriptError(f"leave out {word.upper()}, because each script is one transaction")
-    try:
-        _run(writes, text)
-    except _ScriptError as error:
-        raise _ScriptError(f"{error}; the statement is {' '.join(text.split())!r:.200}") from None
-
-
-def _check_foreign_keys(writes: OpenWrites) -> None:
-    """Check what SQLite has not enforced. Each table gets its own statement, and so its own limit of steps."""
-    references = _run(writes, _FOREIGN_KEYS)
-    for child, parent, exists in references:
-        if not exists:
-            raise _ScriptError(
-                f"{child!r} would refer to {parent!r}, which is missing; to replace a table, create the copy under a "
-                "new name, drop the original, and then rename the copy"
-            )
-    for child in dict.fromkeys(child for child, _, _ in references):
-        for (parent,) in _run(writes, _FIRST_ORPHAN, child):
-            raise _ScriptError(
-                f"a row of {child!r} would refer to a missing row of {parent!r}; nothing cascades in a script that "
-                "drops a table, so let the script delete or correct such rows"
-            )
+def _essence(script: str) -> list[str]:
+    """Return a script without what may differ: comments, spaces, and the last semicolon."""
+    words = list(tokens(script))
+    while words and words[-1] == ";":
+        words.pop()
+    return words
 
 
 def _run(writes: OpenWrites, sql: str, *parameters: Value) -> list[Row]:
     result = writes.run(Statement(sql, [list(parameters)]))
     if isinstance(result, Failure):
-        raise _ScriptError(result.message)
+        raise ScriptError(result.message)
     return result.rows
 
 
 def _commit(database: Database) -> None:
     failure = database.commit()
     if failure is not None:
-        raise _ScriptError(failure.message)
+        raise ScriptError(failure.message)
