@@ -154,7 +154,9 @@ def test_deploy_goes_on_once_a_row_that_has_broken_a_new_index_is_gone():
     rollout.run(4.0)
     failures = halted(rollout.cluster)
     assert ["UNIQUE constraint failed" in failures[each] for each in (2, 3)] == [True, True]
+    assert "correct the script, or the rows" in failures[2]
     assert "correct the data there" in warnings(rollout.cluster, "apply")[0]
+    assert "restore()" not in warnings(rollout.cluster, "apply")[0]
     assert warnings(rollout.cluster, "standby") == []
 
     result(rollout.cluster, encode(Execute([Statement("DELETE FROM ballast WHERE data = 1")])))
@@ -162,6 +164,11 @@ def test_deploy_goes_on_once_a_row_that_has_broken_a_new_index_is_gone():
         rollout.start(node_id, "b")
     rollout.switch()
     rollout.finish()
+
+
+def test_deploy_may_add_the_last_semicolon_of_a_script():
+    rollout = deployed(DepotRollout(b=depot(1, (f"{TABLES};",))))
+    assert not halted(rollout.cluster)
 
 
 def test_full_disk_in_the_hold_leads_to_a_snapshot(monkeypatch, caplog):
