@@ -19,6 +19,9 @@ from octopii.sql.flags import encode_flags
 from octopii.sql.messages import Statement
 from octopii.sql.tokens import first_word, split_statements, strip_leading_comments, tokens, unquote
 
+_BATCH_BYTES: Final = 1 << 20
+"""Size of the rows of a dump's virtual table that are in memory at once."""
+
 _FRAMES: Final[tuple[list[str], ...]] = ([], ["begin", "commit"], ["begin", "end"])
 
 
@@ -146,5 +149,5 @@ def _as_statements(steps: Iterator[Step], flags: str) -> Iterator[Statement]:
         if isinstance(step, str):
             yield Statement(flags + step)
             continue
-        for placeholders, rows in batches(step.rows):
+        for placeholders, rows in batches(step.rows, _BATCH_BYTES):
             yield Statement(f"{flags}{step.insert}({placeholders})", [list(row) for row in rows])
