@@ -12,8 +12,8 @@ import apsw.shell
 import pytest
 
 from octopii.cli.exit_codes import EXIT_FAILED, EXIT_REJECTED
+from octopii.cli.sql import steps
 from octopii.sql import Connection, connect
-from octopii.sql.dumps import steps
 from tests.cli.processes import one_line
 from tests.cli.screen import on_terminal
 from tests.cli.sql.databases import PLAIN, SEARCHES, VALUES, VIRTUAL, Shell, create, describe

@@ -10,10 +10,10 @@ from collections.abc import Callable, Iterator
 import apsw
 
 from octopii.cli.sql.script import Piece, place
-from octopii.cli.sql.steps import error_at, send
+from octopii.cli.sql.steps import BATCH_BYTES, error_at, send
 from octopii.sql import Connection, Cursor
 from octopii.sql.dumps.foreign import CONSTANT_INSERT, DumpTranslator, spell_infinity
-from octopii.sql.dumps.steps import BATCH_BYTES, Step, reading
+from octopii.sql.dumps.steps import Step, reading
 
 
 class ScriptRunner:

@@ -6,6 +6,9 @@ from collections.abc import Callable, Iterable
 from octopii.sql import Connection
 from octopii.sql.dumps.steps import Step, batches, quote
 
+BATCH_BYTES = 128 << 10
+"""Size of the rows that go into one call: enough that the round trip does not count, and soon applied."""
+
 
 def error_at(place: str, error: sqlite3.Error) -> sqlite3.Error:
     """Return an error that begins with its place. It has the same cause, which decides the exit code."""
@@ -21,7 +24,7 @@ def send(db: Connection, steps: Iterable[Step], on_rows: Callable[[int], None] =
             if isinstance(step, str):
                 db.execute(step)
                 continue
-            for placeholders, batch in batches(step.rows):
+            for placeholders, batch in batches(step.rows, BATCH_BYTES):
                 db.executemany(f"{step.insert}({placeholders})", batch)
                 on_rows(len(batch))
         except sqlite3.Error as error:

@@ -11,9 +11,6 @@ import apsw
 
 from octopii.sql.messages import Row
 
-BATCH_BYTES = 128 << 10
-"""Size of the rows that go into one call: enough that the round trip does not count, and soon applied."""
-
 _VALUE_BYTES = 9  # at most, for a number or the length of a text
 
 
@@ -107,8 +104,8 @@ def _has_hidden_row_ids(source: apsw.Connection, name: str) -> bool:
     return bool(source.execute(query, (name,)).get)
 
 
-def batches(rows: Iterable[Row]) -> Iterator[tuple[str, list[Row]]]:
-    """Yield placeholders, and rows of about `BATCH_BYTES` for them."""
+def batches(rows: Iterable[Row], batch_bytes: int) -> Iterator[tuple[str, list[Row]]]:
+    """Yield placeholders, and rows of about `batch_bytes` for them."""
     batch: list[Row] = []
     size = 0
     for has_raw_text, run in groupby(rows, lambda row: RawText in map(type, row)):
@@ -119,7 +116,7 @@ def batches(rows: Iterable[Row]) -> Iterator[tuple[str, list[Row]]]:
                 continue
             batch.append(row)
             size += _VALUE_BYTES * len(row) + sum(len(value) for value in row if type(value) in (str, bytes))
-            if size >= BATCH_BYTES:
+            if size >= batch_bytes:
                 yield ",".join("?" * len(row)), batch
                 batch, size = [], 0
         if batch:
