@@ -186,6 +186,7 @@ TESTED_BY = {
     "docs/simulation.md": {
         "seed 0, profile": "test_the_story_in_the_page_on_simulation_is_such_as_its_program_tells",
     },
+    "docs/tables.md": {"CREATE TABLE new_orders": "test_scripts_in_files_replace_a_table"},
     "docs/tutorial.md": {
         "import pytest": "test_the_tutorial_can_be_typed",
         "seats belong to bob": "test_the_tutorial_can_be_typed",

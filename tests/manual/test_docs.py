@@ -240,7 +240,7 @@ def test_the_release_has_one_version_and_date() -> None:
     assert f"\nversion: {version}\ndate-released: {date}\n" in (ROOT / "CITATION.cff").read_text(encoding="utf-8")
 
 
-@pytest.mark.parametrize("folder", ["sql", "sql/client", "sql/engine", "sql/tables"])
+@pytest.mark.parametrize("folder", ["sql", "sql/client", "sql/dumps", "sql/engine", "sql/tables"])
 def test_the_map_of_a_folder_of_sql_lists_each_of_its_modules(folder):
     """Only once, and nothing else."""
     directory = ROOT / "src" / "octopii" / folder
