@@ -11,8 +11,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-from octopii.interpreter import current_stack
-
 RESERVED_FRAMES: Final = 64
 """Levels of the stack that a statement requires. It decides results, so a change needs a cluster version.
 
@@ -25,7 +23,7 @@ TOO_DEEP: Final = (
 )
 
 require_reserve: Callable[[], object]
-"""Raises `RecursionError` unless the reserve is free. A function that calls itself would slow each statement."""
+"""Raises `RecursionError` unless the reserve is free."""
 
 if sys.version_info < (3, 12):
     # Here, recursion in C counts towards the same limit, and `isinstance` recurses into nested tuples. A direct call
@@ -35,11 +33,10 @@ if sys.version_info < (3, 12):
         _nested = (_nested,)
     require_reserve = partial(isinstance, None, _nested)
 else:
+    # Here, only functions in Python count. A chain of them takes half the time of one that counts down.
+    def _calling(inner: Callable[[], object]) -> Callable[[], object]:
+        return lambda: inner()
 
-    def require_reserve() -> None:
-        """Only frames count towards the limit, so it is enough to know how many there are."""
-        try:
-            current_stack(skip=max(0, sys.getrecursionlimit() - RESERVED_FRAMES))
-        except ValueError:  # the stack is not that deep
-            return
-        raise RecursionError
+    require_reserve = object
+    for _ in range(RESERVED_FRAMES):
+        require_reserve = _calling(require_reserve)
