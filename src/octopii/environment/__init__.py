@@ -11,6 +11,7 @@ Users need nothing of this package.
     what queries get and report                     query_run.py                   one work item of queries
     the options of a snapshot, restore or wake-up   call_options.py                that call
     the script of a schema that is running          scripts.py                     the clock
+    the time and the seed of new scripts            scripts.py                     the restore that runs them
 """
 
 import math

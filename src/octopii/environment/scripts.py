@@ -1,8 +1,13 @@
-"""`ScriptWatch`: lets a node name, time and end the scripts of a class with tables, which may run for minutes."""
+"""What a node shares with the scripts of a class with tables.
+
+It gives them a `Moment`. With its `ScriptWatch`, it names, times and ends them, because they may run for minutes.
+"""
 
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple
+
+from octopii.base.seeds import SECRET_BYTES, SQL_SEED_BITS, derive
 
 
 class Moment(NamedTuple):
@@ -12,6 +17,11 @@ class Moment(NamedTuple):
     seed: int
     follows_version_10: bool
     """False for a restored backup of 1.8. The scripts may have run on it before, and have to give the same rows."""
+
+    def for_script(self, name: str) -> "Moment":
+        """Return this moment with a seed for SQL that belongs to one script, and says nothing about any other."""
+        derived = derive(self.seed.to_bytes(SECRET_BYTES), name.encode())
+        return self._replace(seed=int.from_bytes(derived) % (1 << SQL_SEED_BITS))
 
 
 class RunningScript(NamedTuple):

@@ -1,11 +1,12 @@
 """What a node tells the state machines of this package about one snapshot, or one restore."""
 
 import enum
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Final
 
 from octopii.environment.call_options import CallOption
-from octopii.environment.scripts import ScriptRun
+from octopii.environment.scripts import Moment, ScriptRun
 
 MAY_CHANGE_CODE: Final = CallOption("octopii.may_change_code", bool)
 """Whether other code may restore the snapshot that is being taken, as after a deploy.
@@ -44,6 +45,12 @@ class RestoreOptions:
     needs_enum_choice: bool = False
     """Whether a migration without `enums` is refused. If not, it may have run on this snapshot before, with names."""
 
+    # What new scripts get. That decides their rows, so it too holds in a part that has not been given the clock.
+    is_of_replica: bool = False
+    """Whether a node or an export restores the state. Otherwise scripts get the time of the object's own clock."""
+    moment: Moment | None = None
+    """None if members may know of different ones. A script then runs as it did in release 1.8, without a clock."""
+
     # How a standby loads the state.
     is_ahead: bool = False
     """Whether other members serve meanwhile, so that sparing the disk beats speed."""
@@ -59,5 +66,13 @@ class RestoreOptions:
     """Set by a class with tables that has left scripts for `ClassDatabase.run_due_scripts`."""
     script_runs: list[ScriptRun] = field(default_factory=list)
 
+    @property
+    def may_refuse_scripts(self) -> bool:
+        """Whether a deploy can still stop for what its new scripts do, and release 1.8 cannot have accepted them."""
+        return self.is_before_switch and self.moment is not None and self.moment.follows_version_10
+
 
 RESTORE: Final = CallOption("octopii.restore", RestoreOptions)
+
+RESTORED_PART: Final = ContextVar("octopii.restored_part", default="")
+"""The place of the part that a composite is restoring, such as "outer:inner:". Its scripts get their own numbers."""

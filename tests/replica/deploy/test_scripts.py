@@ -64,10 +64,10 @@ def watch_scripts(monkeypatch, before=lambda: None):
     """Return a list that gets each script that runs from now on."""
     scripts, run_script = [], database.run_script
 
-    def noting(*arguments):
+    def noting(*arguments, **options):
         scripts.append(arguments[-1])
         before()
-        run_script(*arguments)
+        run_script(*arguments, **options)
 
     monkeypatch.setattr(database, "run_script", noting)
     return scripts
