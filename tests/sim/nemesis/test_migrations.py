@@ -8,6 +8,8 @@ from unittest import mock
 
 import pytest
 
+from octopii.environment.scripts import Moment
+from octopii.replica.apply.snapshots import SnapshotRunner
 from octopii.replica.deploy.phases import Phase
 from octopii.sim import Simulation, SimulationFailed
 from octopii.sql.tables import schema
@@ -15,7 +17,7 @@ from octopii.sql.tables.database import Tables
 from tests.replica.deploy.depots import depot
 from tests.sql.tables.deliveries import Deliveries
 from tests.sql.tables.depot import TABLES
-from tests.sql.tables.new_scripts import KINDS, REWRITE, numbered
+from tests.sql.tables.new_scripts import BACKFILL, KINDS, REWRITE, numbered
 
 RELEASES = 10
 SEEDS = 20
@@ -59,3 +61,15 @@ def test_a_run_finds_a_hold_that_rewrites_too_few_rows(monkeypatch):
     monkeypatch.setattr(Tables, "run_due_scripts", run_wrongly)
     with pytest.raises(SimulationFailed, match=r"the reference and node \d differ"):
         all(simulate(seed, [REWRITE], **SHORT) for seed in range(SEEDS))
+
+
+@pytest.mark.heavy
+def test_a_run_finds_a_backfill_with_the_time_of_the_snapshot(monkeypatch):
+    """Members have different snapshots of the same state."""
+
+    def of_snapshot(_runner, manifest, _attached):
+        return Moment(manifest.time.utc / 1e9, manifest.index, follows_version_10=True)
+
+    monkeypatch.setattr(SnapshotRunner, "_find_moment", of_snapshot)
+    with pytest.raises(SimulationFailed, match="reference"):
+        all(simulate(seed, [BACKFILL], **SHORT) for seed in range(SEEDS))
