@@ -103,6 +103,13 @@ def test_snapshot_of_a_plain_database_is_refused():
         Ledger().restore(saved(Member("CREATE TABLE entry (id)").state_machine))
 
 
+@pytest.mark.parametrize("end", [16, 50, 4096, -100, -1])
+def test_cut_snapshot_is_called_truncated(end):
+    """It begins as that of a plain database does."""
+    with pytest.raises(ValueError, match="is truncated"):
+        Ledger().restore(saved(filled(1))[:end])
+
+
 @pytest.mark.parametrize("name", ["apply", "query", "snapshot", "verify_snapshot", "restore", "migrate", "db"])
 def test_override_that_would_miss_the_tables_is_refused(name):
     """That includes one in a later base class."""

@@ -22,6 +22,7 @@ from octopii.machine_api.snapshot_format import SQLITE_HEADER
 from octopii.machines.composite import SQL_MESSAGE, nested_snapshot, read_nested, verify_parts
 from octopii.sql.cleanup import only_deletes
 from octopii.sql.client_queries import parse_query, tries_write
+from octopii.sql.database_file import split_snapshot
 from octopii.sql.engine.calls import check_functions, library_versions
 from octopii.sql.messages import Result, Statement
 from octopii.sql.tables.access import COMMAND, QUERY, REFUSALS, Access, Mode
@@ -344,6 +345,13 @@ def _split_snapshot(data: memoryview, own_version: int) -> tuple[memoryview, int
         halves = read_nested(data)
         if halves.keys() == {TABLES, FIELDS}:
             return halves[TABLES][1], *halves[FIELDS]
+    try:
+        split_snapshot(data)
+    except ValueError:  # it is no whole database either
+        raise ValueError(
+            f"the snapshot is truncated or corrupt: its {len(data):,} bytes do not end with the fields of a class with "
+            "tables; restore a whole copy"
+        ) from None
     raise ValueError(
         "this is the snapshot of a database, which a class with tables cannot adopt: run both as parts of a "
         "CompositeStateMachine, and copy the rows with an SQL client"
