@@ -147,6 +147,18 @@ def test_versions_of_libraries_are_part_of_the_program():
         describe_program(Incomplete())
 
 
+def test_libraries_that_init_sets_are_a_part_of_the_program():
+    """`sql_functions` can be set there too."""
+
+    class Configured(sql.SqliteStateMachine):
+        def __init__(self, libraries):
+            self.sql_libraries = libraries
+
+    assert "xxhash" in describe_program(Configured(["xxhash"])).runtime[1]
+    with pytest.raises(TypeError, match="has to be a list"):
+        describe_program(Configured("xxhash"))
+
+
 def test_wrong_declarations_are_refused():
     """The error comes when the class is defined, and not when a member applies a command."""
     for name, function, arguments in [("a b", len, 1), ("RANDOM", len, 0), ("f", 1, 1), ("f", len, 128)]:

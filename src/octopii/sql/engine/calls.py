@@ -43,12 +43,13 @@ def check_functions(functions: object, libraries: object) -> None:
         raise TypeError(f"sql_libraries has to be a list of names of packages, not {libraries!r:.100}")
 
 
-def library_versions(cls: type) -> str:
-    """Return the versions of SQLite, and of the packages that the functions of a class and its bases use.
+def library_versions(owner: object) -> str:
+    """Return the versions of SQLite, and of the packages that a state machine, its class and their bases list.
 
     Only a node asks for them, so clients neither load these packages nor need them.
     """
-    listed = (name for each in cls.__mro__ for name in vars(each).get("sql_libraries", ()))
+    check_functions((), vars(owner).get("sql_libraries", ()))  # its class has not seen what `__init__` sets
+    listed = (name for each in (owner, *type(owner).__mro__) for name in vars(each).get("sql_libraries", ()))
     names = sorted({*_LIBRARIES, *listed})
     return "-".join((*map(_load, names), f"sqlite{apsw.sqlite_lib_version()}"))
 

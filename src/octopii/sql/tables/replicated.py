@@ -390,7 +390,7 @@ class _TablesDatabase(ClassDatabase):
         self._access = access
 
     def library_versions(self) -> str:
-        return library_versions(type(self._owner))
+        return library_versions(self._owner)
 
     def query_quickly(self, query: bytes) -> bytes | None:
         return self._access.tables.query_quickly(query) if SQL_MESSAGE.match(query) else None
