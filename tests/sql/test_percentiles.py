@@ -10,6 +10,7 @@ import pytest
 from octopii import command, sql
 from octopii.sql.engine import percentiles
 from octopii.sql.messages import Failure, Statement
+from octopii.testing import migrate_state
 from octopii.version import HOST_VALUES_VERSION
 from tests.sql.member import Member
 
@@ -95,8 +96,15 @@ class Scripted(sql.ReplicatedWithTables):
         return [self.db.execute(query).fetchone()[0] for query in ("SELECT * FROM seen", IS_OURS)]
 
 
-def test_a_script_keeps_the_function_of_sqlite_under_every_version():
+def test_a_script_on_an_empty_database_keeps_the_function_of_sqlite():
     assert Scripted().uses_ours() == [0, 1]
+
+
+def test_a_script_of_a_deploy_gets_the_same_digits_on_every_host():
+    class Later(Scripted):
+        schema = (*Scripted.schema, f"UPDATE seen SET rowid = 5 + ({IS_OURS})")
+
+    assert migrate_state(Later(), Scripted()).db.execute("SELECT rowid FROM seen").fetchone() == (6,)
 
 
 def test_a_class_can_define_its_own():

@@ -2,7 +2,7 @@
 
 import pytest
 
-from octopii.version import SCRIPT_DEFECTS_VERSION
+from octopii.version import SCRIPT_MOMENT_VERSION
 from tests.replica.deploy.depots import DepotRollout, depot
 from tests.replica.deploy.precopies import deployed
 from tests.replica.deploy.rollouts import active
@@ -50,5 +50,5 @@ def test_loss_of_the_first_program_only_warns(caplog):
 
 def test_older_cluster_version_only_warns(caplog):
     """Release 1.8 has accepted such a deploy."""
-    deployed(rollout_of((SEATS,), (COPY,), settings={"cluster_version": SCRIPT_DEFECTS_VERSION - 1}))
+    deployed(rollout_of((SEATS,), (COPY,), settings={"cluster_version": SCRIPT_MOMENT_VERSION - 1}))
     assert LOSS in caplog.text

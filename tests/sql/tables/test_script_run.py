@@ -33,15 +33,14 @@ def test_script_gets_the_time_of_its_moment(db):
     assert db.rows("SELECT * FROM note") == [(MOMENT.time, "", "1971-01-01"), ("1971-01-01", "1971-01-01", None)]
 
 
-def test_random_numbers_depend_only_on_the_seed_and_the_number_of_the_script(tmp_path):
+def test_random_numbers_depend_only_on_the_seed(tmp_path):
     def drawn(moment):
         with scripted(tmp_path) as db:
             db.run("CREATE TABLE drawn AS SELECT random()", moment)
-            db.run("INSERT INTO drawn VALUES (random())", moment)
             return db.rows("SELECT * FROM drawn")
 
     assert drawn(MOMENT) == drawn(MOMENT._replace(time=1.0, follows_version_10=False))
-    assert len({*drawn(MOMENT), *drawn(MOMENT._replace(seed=8))}) == 4
+    assert len({*drawn(MOMENT), *drawn(MOMENT._replace(seed=8))}) == 2
 
 
 @pytest.mark.parametrize(
@@ -54,9 +53,9 @@ def test_random_numbers_depend_only_on_the_seed_and_the_number_of_the_script(tmp
 )
 def test_refusal_without_a_moment_names_the_statement(db, statement):
     db.run(NOTES, None)
-    with pytest.raises(ScriptError, match=r"no clock and no random numbers.*a default or a trigger") as raised:
+    with pytest.raises(ScriptError, match=r"a default or a trigger.*no clock and no random numbers") as raised:
         db.run(f"SELECT 1; -- why\n{statement}; SELECT 2", None)
-    assert str(raised.value).endswith(f"the statement is '{statement};'")
+    assert f"the statement '{statement};' reads" in str(raised.value)
 
 
 def test_constant_in_place_of_a_default_needs_no_moment(db):

@@ -55,13 +55,17 @@ def script_name(owner: str, number: int) -> str:
 
 def run_script(database: Database, owner: str, number: int, script: str, moment: Moment | None = None) -> None:
     """Run and record the next script. Raises `ScriptError`, and `OSError` for a fault."""
-    transaction = ScriptTransaction(database, number, moment)
+    transaction = ScriptTransaction(database, moment)
+    is_version_10 = moment is not None and moment.follows_version_10
     try:
         _require_storable(script)
-        with database.running_script(transaction.check_action):
+        with database.running_script(transaction.check_action, checks_host_values=is_version_10):
             transaction.run(script)
             assert database.row_changes is not None
-            transaction.query(_ADD_SCRIPT, number, script, database.row_changes.total & _HASH_MASK)
+            rows_hash = database.row_changes.total
+            if moment is not None and transaction.has_used_moment:  # SQLite reports no rows of CREATE TABLE ... AS
+                rows_hash += xxh3_64_intdigest(ascii(moment.time).encode())
+            transaction.query(_ADD_SCRIPT, number, script, rows_hash & _HASH_MASK)
             _commit(database)
     except ScriptError as error:
         raise ScriptError(f"{script_name(owner, number)} fails: {error}") from None

@@ -1,6 +1,5 @@
 """`ScriptTransaction`: runs the statements of one script, in a transaction that its caller commits."""
 
-import hashlib
 import sqlite3
 from contextlib import closing
 from typing import Final
@@ -31,9 +30,9 @@ _TABLE_IS_SECOND: Final = frozenset({
 _TABLE_NAMES: Final = "SELECT name FROM sqlite_schema WHERE type = 'table'"
 
 _NO_MOMENT: Final = (
-    "a script has no clock and no random numbers on an empty database, or before the first command after an upgrade "
-    "from 1.8, but this statement reads one of them, perhaps through a default or a trigger: write a constant, or "
-    "change these rows in a command"
+    "reads the date or random numbers, perhaps through a default or a trigger, but a script has no clock and no random "
+    "numbers on an empty database: write a constant, or change these rows in a command. During an upgrade from 1.8, it "
+    "has none either, so finish that first"
 )
 
 
@@ -43,16 +42,17 @@ class ScriptTransaction:
     Use it within `Database.running_script(check_action)`.
     """
 
-    def __init__(self, database: Database, number: int, moment: Moment | None) -> None:
+    def __init__(self, database: Database, moment: Moment | None) -> None:
         self._database = database
         self._moment = moment
         self._time = 0.0 if moment is None else moment.time
-        self._seed = 0 if moment is None else _seed_of(moment, number)
+        self._seed = 0 if moment is None else moment.seed
         self._running = ""  # the statement of the script; empty during our own
         self._own_flags = ""
         self._changed: set[str] = set()  # the tables whose rows or keys may have changed, in lower case
         self._dropped: set[str] = set()
         self._lost_an_index: set[str] = set()
+        self.has_used_moment: bool = False
 
     def run(self, script: str) -> None:
         """Begin the transaction, and run the script."""
@@ -120,8 +120,9 @@ class ScriptTransaction:
         self._running = ""
         if isinstance(result, Failure):
             raise ScriptError(f"{result.message}; the statement is {_excerpt(text)}; {_remedy(text)}")
-        if self._moment is None and (HOST.has_read_time or self._database.used_random):
-            raise ScriptError(f"{_NO_MOMENT}; the statement is {_excerpt(text)}")
+        self.has_used_moment |= HOST.has_read_time or self._database.used_random
+        if self.has_used_moment and self._moment is None:
+            raise ScriptError(f"the statement {_excerpt(text)} {_NO_MOMENT}")
 
         if counters is not None:
             counters.after(text)
@@ -153,11 +154,6 @@ class ScriptTransaction:
         elif action == apsw.SQLITE_DROP_INDEX:
             self._lost_an_index.add(table)
         return ""
-
-
-def _seed_of(moment: Moment, number: int) -> int:
-    """The scripts of one deploy share their moment, and must not draw the same numbers."""
-    return int.from_bytes(hashlib.blake2b(b"%d/%d" % (moment.seed, number)).digest())
 
 
 def _excerpt(statement: str) -> str:
