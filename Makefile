@@ -140,7 +140,7 @@ $(VENV)/.ready-demo: pyproject.toml constraints.txt
 	@$(BIN)/python -m compileall -q -j 0 src
 	@touch $@
 
-# A browser driver, a fuzzer, the oldest and the newest SQLAlchemy 2.0, and an older SQLite, for `make integration`.
+# A browser driver, a fuzzer, the oldest and the newest SQLAlchemy 2.0, and an SQLite for old data, for `make integration`.
 $(VENV)/.ready-integration: $(VENV)/.ready
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --only-binary :all: -c constraints.txt \
 		--no-build-isolation --no-compile -e '.[dev,django,http,sql,integration]'

@@ -1,7 +1,5 @@
 """Statements that could differ between hosts: they use dates, random numbers, floats, and rows without an order."""
 
-from octopii.sql import sqlite_version_info
-
 SCHEMA = [
     "CREATE TABLE person (id INTEGER PRIMARY KEY, name TEXT UNIQUE COLLATE NOCASE, born TEXT, score REAL DEFAULT 0.0)",
     "CREATE TABLE item (id INTEGER PRIMARY KEY AUTOINCREMENT, person_id INTEGER REFERENCES person(id) ON DELETE CASCADE"
@@ -83,7 +81,7 @@ FLOATS = [
     "SELECT 0.1 + 0.2, 1e308 * 10, -1e308 * 10, 9007199254740993.0, 1 / 3.0, 5 / 2, 5 % 3.7",
     "SELECT CAST('1.7976931348623157e308' AS REAL), CAST('0x10' AS INTEGER), CAST('12abc' AS INTEGER)",
     "SELECT sqrt(2), ceil(1.2), floor(-1.2), trunc(2.7), mod(7, 2.5), degrees(1), radians(180), pi()",
-    *(["SELECT median(price), percentile(price, 90) FROM item"] if sqlite_version_info >= (3, 51) else []),
+    "SELECT median(price), percentile(price, 90) FROM item",
     "INSERT INTO box (w, h) VALUES (0.1, 0.2), (1e-300, 1e-20), (3, 4.5)",
     "SELECT * FROM box",
     "SELECT printf('%e %g %.3f %d %s', 1.5, 1e100, 2.0005, 7, x'4142')",

@@ -7,8 +7,6 @@ import pytest
 from octopii.sql.engine import checkpoints
 from tests.sql.member import Member
 
-pytestmark = pytest.mark.skipif(not checkpoints.IS_SUPPORTED, reason="this SQLite checkpoints within each commit")
-
 LARGE = "INSERT INTO t VALUES (zeroblob(1000000))"
 
 

@@ -170,7 +170,6 @@ def test_a_compaction_keeps_a_transaction_whose_deletes_are_only_tried():
     assert member.state_machine._octopii_file.trial.position == 1
 
 
-@pytest.mark.skipif(not checkpoints.IS_SUPPORTED, reason="this SQLite copies its log within the commit")
 def test_a_large_delete_leaves_its_checkpoint_to_the_other_thread(monkeypatch):
     """Commands would wait for all of it, however long it takes."""
     member, may_copy = Member(*TABLES, *ROWS).restored(), threading.Event()

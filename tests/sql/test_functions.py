@@ -194,8 +194,6 @@ def test_mathematical_functions_agree_with_sqlite():
     for each in MATHEMATICAL_FUNCTIONS:
         ordinary = [[rng.uniform(-2, 9) for _ in range(each.arguments)] for _ in range(20)]
         for values in (*itertools.product(special, repeat=each.arguments), *ordinary):
-            if (each.name, len(values)) == ("log", 2) and sql.sqlite_version_info < (3, 55):
-                continue  # older versions take no base below 1, and do not check the type of the number
             expected = native.execute(f"SELECT {each.name}({','.join('?' * len(values))})", values).get
             found = each.function(*values)
             assert found == expected or found == pytest.approx(expected, rel=1e-14, abs=0), (each.name, values)
@@ -238,8 +236,3 @@ def test_looking_at_a_large_schema_counts_as_no_statement(monkeypatch):
     monkeypatch.setattr(database, "STEPS_PER_CHECK", 100)
     member = Member(*(f"CREATE TABLE t{number} (a)" for number in range(30)))
     assert member.read("SELECT exp(0)").rows == [(1,)]
-
-
-def test_substr_with_a_length_is_right_beyond_the_limit_on_values():
-    """The manual names this form, because older versions of SQLite take that limit as the default length."""
-    assert Member().execute("SELECT substr('text', -9000000, 9000000)").rows == [("text",)]

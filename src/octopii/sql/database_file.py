@@ -17,7 +17,7 @@ from typing import Final
 from octopii.environment import Environment
 from octopii.machine_api.snapshot_format import SQLITE_HEADER
 from octopii.machine_api.snapshot_options import MAY_CHANGE_CODE, RESTORE
-from octopii.sql.engine.calls import Functions
+from octopii.sql.engine.calls import Functions, check_apsw
 from octopii.sql.engine.database import Database
 from octopii.sql.engine.free_pages import has_few_free_pages
 from octopii.sql.engine.frozen import freeze
@@ -50,6 +50,7 @@ class DatabaseFile:
     """
 
     def __init__(self, directory: str, functions: Functions, *, lowest_version: int = 1) -> None:
+        check_apsw(OSError)  # any other kind of exception could become the result of a command
         self.directory: Final = directory
         self._functions = tuple(functions)
         self._lowest_version = lowest_version

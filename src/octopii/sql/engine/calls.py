@@ -16,6 +16,7 @@ from typing import Any, Final, Protocol, TypeAlias
 
 import apsw
 
+from octopii.errors import ConfigError
 from octopii.sql.engine.mathematics import MATHEMATICAL_FUNCTIONS
 from octopii.sql.engine.patterns import REGEXP
 from octopii.sql.functions import Accumulator, Aggregate, Function, FunctionContext
@@ -28,6 +29,7 @@ Functions: TypeAlias = Sequence[Function | Aggregate]
 STEPS_PER_CALL = 200
 """What a call counts towards `MAX_STEPS`. A small function takes about as long as that many steps of SQLite."""
 
+_OLDEST_APSW: Final = (3, 55)
 _LIBRARIES: Final = {"mpmath": "mpmath", "google-re2": "re2"}  # the module of each package
 _HOST_ERRORS: Final = (OSError, MemoryError, ImportError)
 _MATHEMATICAL_NAMES: Final = frozenset(each.name for each in MATHEMATICAL_FUNCTIONS)
@@ -43,11 +45,23 @@ def check_functions(functions: object, libraries: object) -> None:
         raise TypeError(f"sql_libraries has to be a list of names of packages, not {libraries!r:.100}")
 
 
+def check_apsw(error_type: type[Exception]) -> None:
+    """Raise an error if this apsw must not run replicated statements. A client runs none, so any version serves it."""
+    version = apsw.apsw_version()
+    if tuple(map(int, version.split(".")[:2])) < _OLDEST_APSW:
+        raise error_type(
+            f"running SQL needs apsw 3.55 or newer, because a statement that fails in {version} can keep some of its "
+            "changes; run: pip install --upgrade 'octopii[sql]'. If a cluster has data from this apsw, first deploy "
+            "the newer one with Octopii 1.8, and run REINDEX; see docs/versions.md"
+        )
+
+
 def library_versions(owner: object) -> str:
     """Return the versions of SQLite, and of the packages that a state machine, its class and their bases list.
 
     Only a node asks for them, so clients neither load these packages nor need them.
     """
+    check_apsw(ConfigError)
     check_functions((), vars(owner).get("sql_libraries", ()))  # its class has not seen what `__init__` sets
     listed = (name for each in (owner, *type(owner).__mro__) for name in vars(each).get("sql_libraries", ()))
     names = sorted({*_LIBRARIES, *listed})

@@ -6,7 +6,6 @@ SQLite does it within the commit. After a large transaction that takes seconds, 
 import threading
 import time
 from contextlib import closing, suppress
-from typing import Final
 
 import apsw
 
@@ -19,9 +18,6 @@ MAX_QUICK_PAGES = 8192
 PAUSE_SECONDS = 0.1
 """Minimum time between two threads. While a reader holds an old state, each of them ends without progress."""
 
-IS_SUPPORTED: Final = apsw.SQLITE_VERSION_NUMBER >= 3_051_003
-"""Earlier versions of SQLite can corrupt a database if a checkpoint runs beside a commit."""
-
 
 class Checkpoints:
     """The checkpoints of one database file, which is built again at each start. So nothing waits for their thread."""
@@ -32,8 +28,7 @@ class Checkpoints:
 
     def install(self, connection: apsw.Connection) -> None:
         """Take over the checkpoints of the connection that writes."""
-        if IS_SUPPORTED:
-            connection.set_wal_hook(self._on_commit)
+        connection.set_wal_hook(self._on_commit)
 
     @property
     def is_copying(self) -> bool:

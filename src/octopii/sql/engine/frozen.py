@@ -47,10 +47,9 @@ def freeze(path: str, spare_path: str, *, prefers_in_place: bool, on_step: Calla
 def _complete_file(path: str, max_pages: float) -> bool:
     """Move all commits into the file. Return False if they have too many pages, or a read or the disk prevents it."""
     with suppress(apsw.Error), closing(_open_for_checkpoints(path)) as connection:
-        if checkpoints.IS_SUPPORTED:  # otherwise each commit copies the log, however long it is
-            pages, copied = connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_NOOP)
-            if pages - copied > max_pages:
-                return False
+        pages, copied = connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_NOOP)
+        if pages - copied > max_pages:
+            return False
         pages, copied = connection.wal_checkpoint()
         return pages == copied >= 0
     return False
@@ -59,7 +58,7 @@ def _complete_file(path: str, max_pages: float) -> bool:
 def _empty_long_log(path: str) -> None:
     """Free the space of a huge transaction. The next commit would do that, but the database may be idle."""
     with suppress(apsw.Error, OSError):  # a transaction, a read or another checkpoint is running, or the file is gone
-        if checkpoints.IS_SUPPORTED and os.path.getsize(f"{path}-wal") > WAL_FILE_BYTES:
+        if os.path.getsize(f"{path}-wal") > WAL_FILE_BYTES:
             with closing(_open_for_checkpoints(path)) as connection:
                 pages, copied = connection.wal_checkpoint()  # commands do not wait for this part
                 if pages == copied:

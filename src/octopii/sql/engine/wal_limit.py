@@ -12,8 +12,6 @@ from contextlib import closing, contextmanager, suppress
 
 import apsw
 
-from octopii.sql.engine.checkpoints import IS_SUPPORTED
-
 MAX_WAL_GROWTH_BYTES = 512 << 20
 """Growth of the log after which new background reads wait for the end of the running ones."""
 
@@ -77,7 +75,7 @@ class WalLimit:
             for restart in self._late_reads:
                 restart()
             self._wait()
-        elif IS_SUPPORTED and not self._is_copied:
+        elif not self._is_copied:
             self._copy()
         else:
             self._empty()
