@@ -25,6 +25,16 @@ class NewScripts(enum.Enum):
     """For the replay of a pre-copy. Nobody waits for that, and it could not fall back on a later snapshot."""
 
 
+class Rebuild(enum.Enum):
+    """Which of its partial indexes, and those on expressions, a database rebuilds (`sql/engine/rebuild.py`)."""
+
+    NOTHING = enum.auto()
+    FOR_OTHER_SQLITE = enum.auto()
+    """All of them, if another SQLite has taken the snapshot."""
+    FOR_OTHER_PROGRAM = enum.auto()
+    """In addition, those that call a function in Python, because its code or its packages may have changed."""
+
+
 @dataclass(slots=True, eq=False, kw_only=True)
 class RestoreOptions:
     """The options of one restore, and what it has found. The defaults are those of a restore outside a node."""
@@ -59,6 +69,7 @@ class RestoreOptions:
     skips_stored_commands: bool = False
     """Whether the snapshot is of another program, so that commands in it must not run."""
     new_scripts: NewScripts = NewScripts.ALL
+    rebuild: Rebuild = Rebuild.FOR_OTHER_SQLITE
 
     has_stored_commands: bool = False
     """Set by a state machine that has found commands in the snapshot, in place of their effect."""
