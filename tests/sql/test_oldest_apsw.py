@@ -1,4 +1,4 @@
-"""An apsw before 3.55 can keep half of a statement that has failed. So it runs no statement, but still serves a client."""
+"""An apsw before 3.55 can keep half of a statement that has failed. So it may only serve a client."""
 
 import apsw
 import pytest

@@ -22,7 +22,8 @@ from octopii.sql.engine.database import Database
 from octopii.sql.engine.free_pages import has_few_free_pages
 from octopii.sql.engine.frozen import freeze
 from octopii.sql.engine.python_patterns import DJANGO_REGEXP, DJANGO_REGEXP_WITH_RE2
-from octopii.sql.engine.reads import Reader
+from octopii.sql.engine.reads import Reader, delete_database
+from octopii.sql.engine.rebuild import IndexRebuild
 from octopii.sql.engine.trial import Trial
 from octopii.sql.messages import Failure
 from octopii.sql.pages import ResultFiles
@@ -166,8 +167,11 @@ class DatabaseFile:
         upload = () if self.upload is None else self.upload.snapshot(self.upload.size)
         return lambda: chain(pages, upload)
 
-    def restore(self, data: memoryview, environment: Environment) -> None:
-        """Replace the file by a snapshot, or by any other SQLite file. Raises `ValueError`."""
+    def restore(self, data: memoryview, environment: Environment, *, has_scripts: bool = False) -> IndexRebuild:
+        """Replace the file by a snapshot, or by any other SQLite file. Raises `ValueError`.
+
+        A caller that `has_scripts` runs those, and then finishes the rebuild itself.
+        """
         pages, saved_upload = split_snapshot(data)
         upload = UploadFile.from_snapshot(self.directory, saved_upload) if saved_upload else None
         path = self._new_path()
@@ -177,6 +181,15 @@ class DatabaseFile:
                     os.fsync(file)  # or the system writes gigabytes at once later, and the log's syncs wait for that
                 file.write(pages[start : start + _WRITTEN_BYTES])
                 environment.on_snapshot_step()
+
+        rebuild = IndexRebuild(path, (DJANGO_REGEXP_WITH_RE2, *self._functions), environment)
+        try:
+            rebuild.run(pages)
+            if not has_scripts:
+                rebuild.finish()
+        except BaseException:
+            delete_database(path)  # a standby may try one snapshot after another
+            raise
         trial = _open_for_writing(path)
 
         self.retire()
@@ -185,6 +198,7 @@ class DatabaseFile:
         self.trial = trial
         self.writer = trial.database
         self.upload = upload
+        return rebuild
 
     def retire(self) -> None:
         """Close the connections. The file is deleted when the last read on another thread has ended."""

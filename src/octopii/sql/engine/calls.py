@@ -8,11 +8,11 @@ import importlib
 import re
 import sqlite3
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import Future
 from contextvars import copy_context
 from functools import cache, partial
-from typing import Any, Final, Protocol, TypeAlias
+from typing import Any, Final, Protocol, TypeAlias, cast
 
 import apsw
 
@@ -35,6 +35,7 @@ _HOST_ERRORS: Final = (OSError, MemoryError, ImportError)
 _MATHEMATICAL_NAMES: Final = frozenset(each.name for each in MATHEMATICAL_FUNCTIONS)
 _MATHEMATICAL_WORD: Final = re.compile(rf"\b(?:{'|'.join(sorted(_MATHEMATICAL_NAMES))})\b")
 _BEFORE_A_TABLE: Final = frozenset({"table", "on", "references"})
+_OPERATORS: Final = frozenset({"like", "glob", "regexp", "match"})  # each calls the function of its name
 
 
 def check_functions(functions: object, libraries: object) -> None:
@@ -169,6 +170,13 @@ def _call_with_whole_stack(function: Callable[..., Any], values: tuple[Value, ..
     return outcome.result()
 
 
+def define_for_indexes(connection: apsw.Connection, functions: Functions) -> set[str]:
+    """Define the functions in Python that an index can use, as a command has them. Return their names."""
+    usable = [each for each in functions if isinstance(each, Function) and not each.takes_context]
+    FunctionCalls(usable, cast(FunctionContext, None), is_replicated=True).install(connection)
+    return {each.name.lower() for each in (REGEXP, *MATHEMATICAL_FUNCTIONS, *usable)}
+
+
 def _schema_has_mathematics(connection: apsw.Connection) -> bool:
     """Whether an index or a column may depend on the last digit. If not, plain reads use SQLite's fast functions."""
     rows = connection.execute("SELECT CAST(sql AS BLOB) FROM sqlite_schema WHERE type IN ('table', 'index')").fetchall()
@@ -176,12 +184,16 @@ def _schema_has_mathematics(connection: apsw.Connection) -> bool:
 
 
 def _calls_mathematics(definition: str) -> bool:
-    """A table may have the name of a function, as in `CREATE TABLE log (...)`."""
     if not _MATHEMATICAL_WORD.search(definition):  # much faster than the tokens
         return False
-    words = list(tokens(definition))
+    return calls_any(definition, _MATHEMATICAL_NAMES)
+
+
+def calls_any(definition: str, names: Collection[str]) -> bool:
+    """Whether a definition calls one of these functions. A table may have such a name: `CREATE TABLE log (...)`."""
+    words = list(tokens(definition.lower()))
     return any(
-        after == "(" and unquote(name) in _MATHEMATICAL_NAMES and before not in _BEFORE_A_TABLE
+        (after == "(" or name in _OPERATORS) and unquote(name) in names and before not in _BEFORE_A_TABLE
         for before, name, after in zip(words, words[1:], words[2:], strict=False)
     )
 

@@ -25,8 +25,20 @@ COPIED_PAGES = 256
 
 CHUNK_BYTES = 1 << 20
 
-_HEADER_OF_A_COPY: Final = {24: 1, 40: 1, 92: 1, 96: apsw.SQLITE_VERSION_NUMBER}
-"""By offset, the counters of changes and the version that `_copy_pages` leaves. Those of a member's file vary."""
+_HEADER_OF_A_COPY: Final = {24: 1, 40: 1, 92: 1}
+"""By offset, the counters of changes that `_copy_pages` leaves. Those of a member's file vary."""
+
+_VERSION_IN_HEADER: Final = slice(96, 100)
+"""Every snapshot has the version of the SQLite that takes it there. In a member's file, only some commits write it."""
+
+
+def is_of_this_sqlite(snapshot: memoryview) -> bool:
+    """Whether this version of SQLite has taken the snapshot of a database."""
+    return snapshot[_VERSION_IN_HEADER] == _own_version()
+
+
+def _own_version() -> bytes:
+    return apsw.SQLITE_VERSION_NUMBER.to_bytes(4, "big")
 
 
 def freeze(path: str, spare_path: str, *, prefers_in_place: bool, on_step: Callable[[], None]) -> Iterator[bytes]:
@@ -80,6 +92,8 @@ def _read_in_place(source: apsw.Connection) -> Iterator[bytes]:
             is_complete, chunk = source.read("main", 0, start, min(CHUNK_BYTES, size - start))
             if not is_complete:
                 raise OSError(f"{source.filename} is shorter than its {size:,} bytes")
+            if not start:
+                chunk = chunk[: _VERSION_IN_HEADER.start] + _own_version() + chunk[_VERSION_IN_HEADER.stop :]
             yield chunk
 
 
