@@ -48,5 +48,7 @@ The files:
     wal_limit           keeps reads that overlap from growing that log for ever
     free_pages          returns the pages of deleted rows to the disk
     frozen              the bytes of a database as of one moment, for a snapshot
+    rebuild             rebuilds the indexes of a snapshot that another SQLite or program has computed
+    uniqueness          lets it fill a unique index whose rows have equal keys now, and names those rows
     dump                its rows in a form that does not depend on where they lie, for comparisons
 """
