@@ -16,7 +16,7 @@ import apsw
 from octopii.sql.messages import Statement
 from octopii.sql.tokens import tokens, unquote
 
-# None may depend on the limit on values, except by failing. Before SQLite 3.54.1, substr() takes it as its length.
+# None may depend on the limit on values, except by failing.
 _SHORT_FUNCTIONS: Final = frozenset({
     "abs", "avg", "char", "coalesce", "count", "current_date", "current_time", "current_timestamp", "date", "datetime",
     "ifnull", "iif", "json_valid", "length", "lower", "max", "min", "nullif", "round", "sum", "time", "total", "typeof",
@@ -63,8 +63,7 @@ class QuickRules:
         with suppress(apsw.Error, UnicodeError):
             self._connection.authorizer = authorize
             cursor = self._connection.cursor()
-            # With `explain=` instead, apsw 3.53 crashes at a comment that follows the semicolon.
-            cursor.exec_trace = lambda *_: False
+            cursor.exec_trace = lambda *_: False  # the statement is only compiled
             try:
                 with suppress(apsw.ExecTraceAbort):
                     cursor.execute(statement.text, statement.parameters[0])
