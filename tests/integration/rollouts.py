@@ -55,6 +55,11 @@ def old_apsw():
     return str(directory)
 
 
+def other_sqlite():
+    """Return a `PYTHONPATH` with which a node runs another SQLite. Its apsw passes for a version that nodes accept."""
+    return os.pathsep.join([str(Path(__file__).parent / "accepted_apsw"), old_apsw()])
+
+
 def marks(orders):
     """Return the marks of the programs that have answered, in their order."""
     return "".join(mark for mark, _ in itertools.groupby(each[0] for each in orders))

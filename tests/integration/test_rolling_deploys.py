@@ -13,7 +13,7 @@ from tests.integration.rollouts import (
     Rollout,
     assert_all_have,
     marks,
-    old_apsw,
+    other_sqlite,
     receipts,
     release,
     wait_for,
@@ -84,7 +84,7 @@ def test_embedded_nodes_roll_and_their_own_calls_work_while_they_stand_by(tmp_pa
 @pytest.fixture
 def old_sqlite():
     """The environment with an SQLite that writes a float as text with 15 digits; from 3.53 on there are 17."""
-    return {"PYTHONPATH": old_apsw()}
+    return {"PYTHONPATH": other_sqlite()}
 
 
 def test_a_new_version_of_sqlite_is_a_deploy_and_loses_no_commit(tmp_path, old_sqlite):

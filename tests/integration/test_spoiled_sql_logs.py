@@ -93,7 +93,7 @@ def spoiled_cluster(directory, size, mistake):
 
 
 def install_this_release(tills):
-    tills.variables = {"PYTHONPATH": old_apsw()}
+    tills.variables = {}
 
 
 def rows(tills, node, statement):

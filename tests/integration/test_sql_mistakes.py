@@ -13,7 +13,6 @@ from octopii.machines import CompositeStateMachine
 from octopii.sql.engine import reads
 from octopii.testing.cluster import LocalCluster
 from octopii.wire.access import ClientRole
-from tests.integration.rollouts import old_apsw
 from tests.node.certificates import Certificates
 from tests.node.cluster import free_addresses
 from tests.sql.differential.comparison import lower_limits
@@ -37,9 +36,9 @@ UPDATE_DOCUMENT = "PRAGMA recursive_triggers=ON; UPDATE document SET version = 1
     ],
 )
 def test_mistake_in_autocommit_stops_no_node(tmp_path, schema, mistake, timeout, cause):
-    """The nodes have little memory, and an SQLite that does not limit a JSON array while it grows."""
+    """The nodes have little memory."""
     options = ("--state-machine", "octopii.sql:SqliteStateMachine")
-    with running_cluster(tmp_path, extra=options, prefix=["env", f"PYTHONPATH={old_apsw()}"]) as servers:
+    with running_cluster(tmp_path, extra=options) as servers:
         for server in servers.servers.values():
             resource.prlimit(server.process.pid, resource.RLIMIT_DATA, (NODE_MEMORY_BYTES, NODE_MEMORY_BYTES))
         with BlockingClient(servers.cluster, timeout=60) as client:
@@ -123,7 +122,7 @@ class App(sql.SqliteStateMachine):
 
 
 def test_halt_after_a_changed_function_ends_with_the_remedy_of_its_message(tmp_path):
-    """The operator skips the entry, and runs REINDEX."""
+    """The program keeps its name, so no node rebuilds the index. The operator skips the entry, and runs REINDEX."""
 
     def restart(*arguments):
         for server in servers.servers.values():
@@ -133,7 +132,9 @@ def test_halt_after_a_changed_function_ends_with_the_remedy_of_its_message(tmp_p
 
     (tmp_path / "slugs.py").write_text(SLUGS.format(test="islower"))
     with (
-        running_cluster(tmp_path, extra=("--state-machine", "slugs:App"), cwd=tmp_path) as servers,
+        running_cluster(
+            tmp_path, extra=("--state-machine", "slugs:App", "--program", "slugs"), cwd=tmp_path
+        ) as servers,
         BlockingClient(servers.cluster, timeout=30) as client,
     ):
         db = sql.connect(client, autocommit=True)

@@ -5,7 +5,7 @@ import contextlib
 import pytest
 
 from octopii import sql
-from tests.integration.rollouts import old_apsw
+from tests.integration.rollouts import other_sqlite
 from tests.integration.tills import Tills
 from tests.sql.long_queries import numbers
 
@@ -36,7 +36,7 @@ def connect(tills):
 @pytest.mark.parametrize("size", [1, 3])
 def test_halted_replay_advises_the_earlier_apsw_which_keeps_all_writes(tmp_path, size):
     """So does an export. The two versions of SQLite need a different number of steps for `NOT IN`."""
-    earlier = {"PYTHONPATH": old_apsw()}
+    earlier = {"PYTHONPATH": other_sqlite()}
     settings = "rolling_deploys = false" if size > 1 else ""  # or the nodes would stand by, and replay nothing
     (tmp_path / "app.py").write_text(PROGRAM)
     with Tills(tmp_path, size, machine="app:SqliteStateMachine", settings=settings) as tills:

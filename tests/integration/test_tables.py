@@ -11,7 +11,7 @@ from octopii.backup.records import last_record
 from octopii.replica.disk.checkpoint import decode_checkpoint
 from octopii.walrus.inspect import ReadOnlyLog
 from tests.cli.shop import history
-from tests.integration.rollouts import old_apsw, wait_for
+from tests.integration.rollouts import other_sqlite, wait_for
 from tests.integration.tills import open_tills
 from tests.sql.tables import depot
 from tests.sql.tables.deliveries import check_contents, job_keys
@@ -99,7 +99,7 @@ def test_accepted_replay_changes_fields_and_rows_together(tmp_path, size):
 
 def test_member_with_another_apsw_stands_by_until_a_majority_has_it(tmp_path):
     """Another SQLite may give other results, so it is a deploy. Parcels are stored at each step."""
-    with open_depots(tmp_path, 3, variables={"PYTHONPATH": old_apsw()}) as depots:
+    with open_depots(tmp_path, 3, variables={"PYTHONPATH": other_sqlite()}) as depots:
         parcels = deliver(depots, "before")
         depots.variables = {}
         depots.serve([3], 100)
@@ -131,7 +131,7 @@ def wait_for_checkpoint(depots):
 def test_log_of_another_apsw_is_replayed_with_the_same_rows(tmp_path):
     """The node was killed, so no snapshot has these commands."""
     settings = "compact_interval = 3600"  # or a compaction could come between the checkpoint and the kill
-    with open_depots(tmp_path, 1, settings, variables={"PYTHONPATH": old_apsw()}) as depots:
+    with open_depots(tmp_path, 1, settings, variables={"PYTHONPATH": other_sqlite()}) as depots:
         deliver(depots, "before")
         before = contents_at(depots)
         wait_for_checkpoint(depots)
