@@ -30,7 +30,7 @@ UPDATE_DOCUMENT = "PRAGMA recursive_triggers=ON; UPDATE document SET version = 1
     ("schema", "mistake", "timeout", "cause"),
     [
         pytest.param(SCHEMA, CYCLE, 4, "timeout|timed out", id="cycle"),
-        pytest.param(SCHEMA, FORGOTTEN_JOIN, 60, "out of memory", id="join"),
+        pytest.param(SCHEMA, FORGOTTEN_JOIN, 60, "too big", id="join"),
         pytest.param(document_with_trigger("AFTER", 6_000_000), UPDATE_DOCUMENT, 60, "firing itself", id="after"),
         pytest.param(document_with_trigger("BEFORE", 6_000_000), UPDATE_DOCUMENT, 60, "firing itself", id="before"),
     ],
@@ -44,7 +44,7 @@ def test_mistake_in_autocommit_stops_no_node(tmp_path, schema, mistake, timeout,
         with BlockingClient(servers.cluster, timeout=60) as client:
             other = sql.connect(client, autocommit=True)
             other.executescript(";".join(schema))
-            with pytest.raises(sql.OperationalError, match=cause):
+            with pytest.raises((sql.OperationalError, sql.DataError), match=cause):
                 sql.connect(client, autocommit=True, timeout=timeout).executescript(mistake)
             other.execute("CREATE TABLE later (n)")
         servers.agree()

@@ -197,6 +197,12 @@ def test_other_constraints_of_the_table_stay():
     assert member.execute("INSERT INTO t (id, name) VALUES (4, 'Bob')").code == apsw.SQLITE_CONSTRAINT_UNIQUE
 
 
+def test_other_constraints_stay_sound_beside_a_descending_key():
+    """Only the primary key orders the entries for NULL."""
+    table = "CREATE TABLE t (id, name, folded AS (fold(name)) UNIQUE, code UNIQUE, PRIMARY KEY (id DESC)) WITHOUT ROWID"
+    assert is_sound(restored(written(table, ALIKE)))
+
+
 def test_index_that_is_not_unique_any_more_is_named_at_each_start_and_stops_no_deploy(caplog):
     snapshot = snapshot_of(restored(written(TABLE, UNIQUE, ALIKE)).state_machine)
     caplog.clear()
