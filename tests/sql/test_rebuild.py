@@ -109,7 +109,7 @@ MANY_KINDS = (
     ("by", "rebuild", "expected"),
     [
         (None, Rebuild.FOR_OTHER_SQLITE, []),
-        (None, Rebuild.FOR_OTHER_PROGRAM, ["own", "pattern"]),
+        (None, Rebuild.FOR_OTHER_PROGRAM, ["own"]),
         (OTHER_SQLITE, Rebuild.FOR_OTHER_SQLITE, ["built_in", "own", "pattern"]),
         (OTHER_SQLITE, Rebuild.NOTHING, []),
     ],

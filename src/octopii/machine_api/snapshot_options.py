@@ -32,7 +32,7 @@ class Rebuild(enum.Enum):
     FOR_OTHER_SQLITE = enum.auto()
     """All of them, if another SQLite has taken the snapshot."""
     FOR_OTHER_PROGRAM = enum.auto()
-    """In addition, those that call a function in Python, because its code or its packages may have changed."""
+    """In addition, those that call one of the `sql_functions`, because its code or its packages may have changed."""
 
 
 @dataclass(slots=True, eq=False, kw_only=True)

@@ -182,7 +182,7 @@ class DatabaseFile:
                 file.write(pages[start : start + _WRITTEN_BYTES])
                 environment.on_snapshot_step()
 
-        rebuild = IndexRebuild(path, (DJANGO_REGEXP_WITH_RE2, *self._functions), environment)
+        rebuild = IndexRebuild(path, self._functions, environment)
         try:
             rebuild.run(pages)
             if not has_scripts:

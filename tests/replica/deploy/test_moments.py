@@ -8,7 +8,6 @@ import pytest
 from octopii import command, query, sql
 from octopii.machines import CompositeStateMachine
 from octopii.sim.nemesis.rebuilding import create_backup
-from octopii.sql.tables.database import Tables
 from octopii.store.built_in import BuiltInState
 from octopii.testing.scratch import TemporaryDirectories
 from octopii.version import CLUSTER_VERSION, SCRIPT_MOMENT_VERSION
@@ -267,23 +266,6 @@ def test_precopy_and_its_replays_run_a_due_script_at_the_last_command_before_the
         rollout.start(node_id, "b")
     rollout.finish()
     assert rollout.contents(1) == before
-
-
-def test_due_script_may_be_refused_like_one_in_a_restore(monkeypatch):
-    prolong_catching_up(monkeypatch)
-    rollout = DepotRollout(b=depot(1, (TABLES, BACKFILL.format(0))))
-    found, run_scripts = [], Tables._run_scripts
-
-    def noting(tables, file, until, rules):
-        if tables._applied:  # not on an empty database
-            found.append(rules.may_refuse_scripts)
-        return run_scripts(tables, file, until, rules)
-
-    monkeypatch.setattr(Tables, "_run_scripts", noting)
-    rollout.begin()
-    rollout.switch()
-    assert rollout.has_copied
-    assert set(found) == {True}
 
 
 # --- data of release 1.8 ----------------------------------------------------------------------------------------------

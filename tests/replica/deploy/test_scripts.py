@@ -7,7 +7,7 @@ import pytest
 from octopii.errors import ConfigError
 from octopii.replica.deploy.phases import Phase
 from octopii.sql.messages import Execute, Statement, encode
-from octopii.sql.tables import database
+from octopii.sql.tables import applied
 from octopii.version import PRECOPIED_SCRIPTS_VERSION
 from tests.replica.deploy.depots import DepotRollout, depot, lose_power_after_a_precopy
 from tests.replica.deploy.precopies import MOMENTS, deployed, export, prolong_catching_up
@@ -62,14 +62,14 @@ def check_weights(rollout):
 
 def watch_scripts(monkeypatch, before=lambda: None):
     """Return a list that gets each script that runs from now on."""
-    scripts, run_script = [], database.run_script
+    scripts, run_script = [], applied.run_script
 
     def noting(*arguments, **options):
         scripts.append(arguments[-1])
         before()
         run_script(*arguments, **options)
 
-    monkeypatch.setattr(database, "run_script", noting)
+    monkeypatch.setattr(applied, "run_script", noting)
     return scripts
 
 

@@ -220,7 +220,7 @@ def test_few_statements_are_known(full_runs):
 
 def test_new_script_changes_the_columns_of_a_known_statement():
     class Later(Mixed):
-        schema = (*Mixed.schema, "SELECT * FROM log; ALTER TABLE log ADD COLUMN z; SELECT * FROM log")
+        schema = (*Mixed.schema, "SELECT * FROM log; ALTER TABLE log ADD COLUMN z AS (x); SELECT * FROM log")
 
     earlier = Mixed()
     earlier.db.execute("SELECT * FROM log")

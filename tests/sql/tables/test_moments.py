@@ -8,7 +8,7 @@ from octopii.environment.scripts import Moment
 from octopii.machine_api.snapshot_options import RESTORE, RestoreOptions
 from octopii.machines import CompositeStateMachine, IncrementalStateMachine, ShardedStateMachine
 from octopii.replica.apply.moments import LastCommand
-from octopii.sql.tables import database
+from octopii.sql.tables import applied
 from octopii.state_machine import ClockDriver
 from octopii.testing import migrate_state
 from octopii.testing.scratch import TemporaryDirectories
@@ -55,13 +55,13 @@ WRAPPERS = {
 @pytest.fixture
 def moments(monkeypatch):
     """The moment of each script that runs."""
-    found, run_script = [], database.run_script
+    found, run_script = [], applied.run_script
 
     def noting(*arguments, moment):
         found.append(moment)
         run_script(*arguments, moment=moment)
 
-    monkeypatch.setattr(database, "run_script", noting)
+    monkeypatch.setattr(applied, "run_script", noting)
     return found
 
 

@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import Future
 from contextvars import copy_context
 from functools import cache, partial
-from typing import Any, Final, Protocol, TypeAlias, cast
+from typing import Any, Final, Protocol, TypeAlias
 
 import apsw
 
@@ -94,9 +94,12 @@ class _Caller(FunctionContext, Protocol):
 
 
 class FunctionCalls:
-    """The calls of one connection. `steps` adds up their cost until the owner resets it."""
+    """The calls of one connection. `steps` adds up their cost until the owner resets it.
 
-    def __init__(self, functions: Functions, context: _Caller, *, is_replicated: bool) -> None:
+    `context` is None outside of a transaction of the log, where no function takes one.
+    """
+
+    def __init__(self, functions: Functions, context: _Caller | None, *, is_replicated: bool) -> None:
         self._functions = functions
         self._context = context
         self._is_replicated = is_replicated
@@ -141,7 +144,7 @@ class FunctionCalls:
                 # A statement may run at several depths: in a trial and in a commit, or again in a fresh run. So only a
                 # whole stack may decide that a function fails. A second call is safe unless the first had an effect.
                 is_pure = self._is_replicated and function in self._pure
-                if not is_pure or self._context.cluster_version < STACK_RESERVE_VERSION:
+                if not is_pure or self._context is None or self._context.cluster_version < STACK_RESERVE_VERSION:
                     raise
                 return _call_with_whole_stack(function, values)
         except _HOST_ERRORS as error:
@@ -170,11 +173,10 @@ def _call_with_whole_stack(function: Callable[..., Any], values: tuple[Value, ..
     return outcome.result()
 
 
-def define_for_indexes(connection: apsw.Connection, functions: Functions) -> set[str]:
-    """Define the functions in Python that an index can use, as a command has them. Return their names."""
+def define_for_indexes(connection: apsw.Connection, functions: Functions) -> None:
+    """Define the functions in Python that an index can use, as a command has them."""
     usable = [each for each in functions if isinstance(each, Function) and not each.takes_context]
-    FunctionCalls(usable, cast(FunctionContext, None), is_replicated=True).install(connection)
-    return {each.name.lower() for each in (REGEXP, *MATHEMATICAL_FUNCTIONS, *usable)}
+    FunctionCalls(usable, None, is_replicated=True).install(connection)
 
 
 def _schema_has_mathematics(connection: apsw.Connection) -> bool:

@@ -26,6 +26,7 @@ from octopii.sql.engine import uniqueness
 from octopii.sql.engine.calls import Functions, calls_any, define_for_indexes
 from octopii.sql.engine.database import STEPS_PER_CHECK
 from octopii.sql.engine.frozen import is_of_this_sqlite
+from octopii.sql.engine.python_patterns import DJANGO_REGEXP_WITH_RE2
 from octopii.sql.engine.result_codes import check_is_result
 from octopii.sql.engine.vfs import HOST
 from octopii.sql.tokens import quote
@@ -57,7 +58,8 @@ class IndexRebuild:
 
     def __init__(self, path: str, functions: Functions, environment: Environment) -> None:
         self._path = path
-        self._functions = functions
+        self._functions = (DJANGO_REGEXP_WITH_RE2, *functions)
+        self._own_names = {each.name.lower() for each in functions}  # no deploy of the user changes Octopii's
         self._environment = environment
         self._options = RESTORE.get_for_any_clock()
         self.failures: dict[str, str] = {}
@@ -70,12 +72,12 @@ class IndexRebuild:
             return
 
         with self._connect() as connection:
-            function_names = define_for_indexes(connection, self._functions)
+            define_for_indexes(connection, self._functions)
             indexes: Any = connection.execute(_COMPUTED_INDEXES).fetchall()
             for row, definition in indexes:
                 if self._options.rebuild is Rebuild.NOTHING:
                     _warn_of_kept(connection.execute(_NAME_OF_ROW, (row,)).get)
-                elif has_other_sqlite or calls_any(definition.decode(errors="replace"), function_names):
+                elif has_other_sqlite or calls_any(definition.decode(errors="replace"), self._own_names):
                     self._rebuild(connection, row)
 
     def retry(self) -> None:

@@ -13,6 +13,7 @@
     script_run     runs these statements
     script_keys    checks the foreign keys that a script can have broken
     counters       lets the copy of a table keep the counter of AUTOINCREMENT
+    applied        which of them run on a file, and when
     ahead          the new scripts that a standby runs while the old program serves
     rehearsal      a run of the scripts on an empty database, which finds what they lose or break
     losses         the indexes and triggers that a table loses when a copy replaces it

@@ -27,15 +27,15 @@ class Rehearsal:
     """The scripts of the class `owner`, and what earlier calls have found out about them."""
 
     def __init__(self, owner: str, schema: Sequence[str], functions: Functions) -> None:
-        self._owner = owner
-        self._schema = schema
-        self._functions = functions
+        self.owner: Final = owner
+        self.schema: Final = schema
+        self.functions: Final = functions
         self._defects: dict[int, list[str]] = {}  # by `first`; a standby asks again while commands wait
 
     def find_defects(self, first: int, directory: str) -> list[str]:
         """Describe the defects of the scripts from number `first` on, taken together. Raises `ValueError`."""
         if first not in self._defects:
-            file = DatabaseFile(directory, self._functions)
+            file = DatabaseFile(directory, self.functions)
             try:
                 self._defects[first] = self._rehearse(file, first)
             finally:
@@ -43,7 +43,7 @@ class Rehearsal:
         return self._defects[first]
 
     def _rehearse(self, file: DatabaseFile, first: int) -> list[str]:
-        owner, schema = self._owner, self._schema
+        owner, schema = self.owner, self.schema
         file.follow_cluster_version(CLUSTER_VERSION)
         count_applied(file.writer, owner, schema)
         for number in range(first):

@@ -110,10 +110,7 @@ class ReplicatedWithTables(Replicated, HasDatabase):
         return state_machine
 
     def __new_tables(self) -> Tables:
-        cls = type(self)
-        schema = tuple(self.schema)
-        rehearsal = _check_tables(cls, schema)
-        tables = Tables(cls.__name__, schema, getattr(cls, "sql_functions", ()), rehearsal)
+        tables = Tables(_check_tables(type(self), tuple(self.schema)))
         tables.use_clock(self.clock)
         return tables
 
@@ -368,7 +365,7 @@ def _check_tables(cls: type[ReplicatedWithTables], schema: tuple[str, ...]) -> R
     check_functions(functions, [library for base in cls.__mro__ for library in vars(base).get("sql_libraries", ())])
     # A new cluster would otherwise find a mistake only at its first statement, and could then take no snapshot.
     rehearsal = Rehearsal(cls.__name__, schema, functions)
-    empty = Tables(cls.__name__, schema, functions, rehearsal)
+    empty = Tables(rehearsal)
     try:
         with suppress(OSError):  # a host without a temporary directory can still run a node
             empty.restore(memoryview(b""))
@@ -411,10 +408,10 @@ class _TablesDatabase(ClassDatabase):
         return self._access.tables.script_hashes()
 
     def find_defects(self) -> list[str]:
-        return self._access.tables.find_defects(0)
+        return self._access.tables.find_defects()
 
     def followed_version(self) -> int:
-        return self._access.tables.followed_version
+        return self._access.tables.scripts.followed_version
 
     def run_due_scripts(self) -> None:
         self._access.tables.run_due_scripts()
