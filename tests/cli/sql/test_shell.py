@@ -1,5 +1,6 @@
 """`octopii sql` with a real cluster."""
 
+import io
 import os
 import sqlite3
 import subprocess
@@ -7,12 +8,16 @@ from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 
+import pytest
 from typer.testing import CliRunner
 
+from octopii import BlockingClient
 from octopii.cli.app import app
 from octopii.cli.exit_codes import EXIT_REJECTED
-from octopii.sql import SqliteStateMachine
+from octopii.cli.sql import shell as prompt
+from octopii.sql import SqliteStateMachine, connect
 from octopii.testing.cluster import LocalCluster
+from tests.cli.sql.databases import Shell
 from tests.support.processes import OCTOPII
 
 DUMP = """PRAGMA foreign_keys=OFF;
@@ -79,3 +84,30 @@ def test_the_shell_in_a_terminal(octopii_cluster: Callable[..., LocalCluster], t
             os.close(keyboard)
     assert all(text in screen for text in (b"syntax error", b"already exists", b"12321")), screen
     assert "nonsense;" in (tmp_path / ".octopii_sql_history").read_text()
+
+
+def type_lines(shell: Shell, monkeypatch: pytest.MonkeyPatch, home: Path, *lines: str) -> None:
+    """Type into the prompt, and end with Ctrl-D."""
+    monkeypatch.setenv("HOME", str(home))
+    monkeypatch.setattr("sys.stdin", io.StringIO("\n".join(lines)))
+    with (
+        BlockingClient(shell.address) as client,
+        closing(connect(client, transactions="locking", autocommit=True)) as db,
+    ):
+        prompt.Shell(client, db, "list", None).interact()
+
+
+def test_ctrl_c_ends_only_the_statement(shell: Shell, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    def interrupt(*_arguments: object) -> None:
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(prompt, "print_rows", interrupt)
+    type_lines(shell, monkeypatch, tmp_path, "SELECT 1; CREATE TABLE skipped (x);", "CREATE TABLE later (x);")
+    monkeypatch.undo()
+    assert shell.output(".tables") == "later\n"
+
+
+@pytest.mark.parametrize(("last", "warns"), [("", True), (".quit", True), ("COMMIT;", False)])
+def test_leaving_says_that_changes_are_dropped(shell, monkeypatch, tmp_path, capsys, last, warns):
+    type_lines(shell, monkeypatch, tmp_path, "BEGIN;", "CREATE TABLE job (x);", last)
+    assert ("its changes are dropped" in capsys.readouterr().err) == warns

@@ -7,6 +7,7 @@ table            lays out such a table
 script           decodes a script, and splits it into statements and dot commands
 runner           sends the statements of a script in few calls, and names the line of an error
 restore          copies an SQLite file into the cluster
+imports/         loads a CSV file, or a table of an SQLite file, into an existing table
 dump             prints an SQLite file as SQL
 contents         the steps that create the contents of an SQLite file again, for both of these
 steps            sends such steps to the cluster

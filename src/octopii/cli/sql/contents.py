@@ -1,6 +1,7 @@
 """The steps that create the contents of an SQLite file again, with the same values, row ids and counters."""
 
 import contextlib
+import os
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
@@ -30,7 +31,11 @@ class SchemaEntry(NamedTuple):
 @contextlib.contextmanager
 def open_file(path: str, what: str) -> Iterator[apsw.Connection]:
     """Read one state of an SQLite file, even while a program writes to it. Raises `sqlite3.DatabaseError`."""
-    with reading(what), contextlib.closing(apsw.Connection(path, flags=apsw.SQLITE_OPEN_READONLY)) as source:
+    # In WAL mode, any reader creates two files beside the database, and only one that may write deletes them again. But
+    # such a connection would also move a log that it finds into the database.
+    has_log = any(os.path.exists(os.path.realpath(path) + suffix) for suffix in ("-wal", "-journal"))
+    flags = apsw.SQLITE_OPEN_READONLY if has_log else apsw.SQLITE_OPEN_READWRITE
+    with reading(what), contextlib.closing(apsw.Connection(path, flags=flags)) as source:
         source.set_busy_timeout(5000)  # milliseconds, as in the module sqlite3
         source.execute("BEGIN")
         yield source

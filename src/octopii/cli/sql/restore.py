@@ -1,6 +1,7 @@
 """Copies an SQLite file into a cluster, as one transaction."""
 
 import os
+import shlex
 import sqlite3
 
 from octopii.cli.sql.contents import SCHEMA_QUERY, Contents, SchemaEntry, drop_statements, open_file
@@ -39,6 +40,11 @@ def restore(db: Connection, path: str, *, replaces: bool) -> None:
 
 def _clear(db: Connection, path: str, *, replaces: bool) -> None:
     drops = list(drop_statements(schema := [SchemaEntry(*row) for row in db.execute(SCHEMA_QUERY)]))
+    if _belongs_to_class(db, schema):
+        raise sqlite3.NotSupportedError(
+            ".restore cannot replace the tables of a class; load the rows of each with: "
+            f".import {shlex.quote(path)} TABLE"
+        )
     if drops and not replaces:
         names = sorted({quote(entry.table) for entry in schema})
         shown = ", ".join(names[:_NAMES_SHOWN]) + (", ..." if len(names) > _NAMES_SHOWN else "")
@@ -46,6 +52,17 @@ def _clear(db: Connection, path: str, *, replaces: bool) -> None:
             f"the database has tables that would be lost ({shown}); to drop all of them, run: .restore --replace {path}"
         )
     send(db, [*drops, "PRAGMA user_version=0", "PRAGMA application_id=0"])
+
+
+def _belongs_to_class(db: Connection, schema: list[SchemaEntry]) -> bool:
+    """Only a class refuses writes to its list of scripts. Any database can have a copy of that table."""
+    if not any(entry.type == "table" and entry.name == "octopii_schema" for entry in schema):
+        return False
+    try:
+        db.execute("DELETE FROM octopii_schema WHERE 0")
+    except sqlite3.NotSupportedError:
+        return True
+    return False
 
 
 def _copy(db: Connection, contents: Contents) -> None:
