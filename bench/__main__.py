@@ -62,6 +62,7 @@ ROWS = (
     "deploy",
     "orders",
     "table_orders",
+    "table_import",
     "observed_queries",
 )
 

@@ -97,7 +97,7 @@ def rows(effort: Effort) -> Iterator[Row]:
     else:
         size = effort.count(COMPARED_ORDERS)
         contestants = {
-            "in tables": partial(_measure_class, _source, size, _TABLES_STEP),
+            "in tables": partial(_measure_class, release_source, size, _TABLES_STEP),
             "in fields": partial(_measure_class, partial(orders.source, "dataclass"), size, _FIELDS_STEP),
         }
 
@@ -111,19 +111,20 @@ def rows(effort: Effort) -> Iterator[Row]:
         yield Row(title=f"{size:,} orders: {title}", unit=unit, digits=2, figures=figures)
 
 
-def _source(release: int) -> str:
+def release_source(release: int) -> str:
+    """Return the module of a release."""
     scripts = list(_SCRIPTS.values())[: max(0, release - _RELEASES_WITHOUT_SCRIPT)]
     return _RELEASE.format(release=release, later_scripts=scripts)
 
 
 def _measure_class(source: Callable[[int], str], size: int, step: int) -> Figures:
-    with _new_cluster(source) as cluster:
+    with new_cluster(source) as cluster:
         _fill(cluster, size, step)
         return _deploy_code(cluster, size)
 
 
 def _measure_limits(size: int) -> Figures:
-    with _new_cluster(_source) as cluster, ThreadPoolExecutor(1) as pool:
+    with new_cluster(release_source) as cluster, ThreadPoolExecutor(1) as pool:
         is_over = threading.Event()
         peak_disk_bytes = pool.submit(_watch_disks, cluster, is_over)
         try:
@@ -152,7 +153,8 @@ def _search(cluster: deploy.Cluster) -> None:
 
 
 @contextlib.contextmanager
-def _new_cluster(source: Callable[[int], str]) -> Iterator[deploy.Cluster]:
+def new_cluster(source: Callable[[int], str]) -> Iterator[deploy.Cluster]:
+    """Run three nodes with the first release, and no orders."""
     with (
         measure.scratch_directory() as directory,
         contextlib.closing(deploy.Cluster(Path(directory), source)) as cluster,
