@@ -7,11 +7,10 @@ import runpy
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from unittest import mock
 
 import pytest
 
-from octopii import BlockingClient, BlockingNode, CallTimeout, Config, TooLarge, TypedStateMachine, command, sql, task
+from octopii import BlockingClient, BlockingNode, Config, TooLarge, TypedStateMachine, command, sql, task
 from octopii.jobs.messages import KEEP_FAILED_SECONDS
 from octopii.jobs.states import KEEP_CANCELLED_SECONDS
 from octopii.store.store import StoreLimits
@@ -97,89 +96,21 @@ def emails(deployment):
     return json.loads(deployment.type("octopii state --state-machine shop:Shop"))["emails"]
 
 
-def test_an_interrupted_import_can_be_repeated(deployment, client, shop, tmp_path):
-    """The data is too large for one command. A timeout ends the first run, and a record changes before the next."""
-    wanted = {f"c{number}": f"{number:0200}@example.com" for number in range(5500)}
+@pytest.mark.parametrize("deployment", ["both:Both"], indirect=True)
+def test_a_table_is_filled_from_a_file(deployment, tmp_path):
+    """The database is a part of a composite, and the operator has a certificate."""
+    (tmp_path / "customers.csv").write_text(f"ID,Email\nc42,{ADDRESS}\n")
+    deployment.type('octopii sql "CREATE TABLE customers (id TEXT, email TEXT)"')
+    deployment.type(*blocks("data", "Import existing data", "sh"))
+    assert deployment.type('octopii sql "SELECT * FROM customers"').strip() == f"c42|{ADDRESS}"
+
+
+def test_a_field_is_filled_in_parts(client, shop):
+    """The error for a single command points to the page."""
+    records = [(f"c{number}", f"{number:0200}@example.com") for number in range(5500)]
     with pytest.raises(TooLarge, match=r"docs/data\.md"):
-        client.call(shop.add_missing, wanted)
-    text = "id,email\n" + "".join(f"{customer},{email}\n" for customer, email in wanted.items())
-    (tmp_path / "customers.csv").write_text(text)
-    outcomes = [mock.DEFAULT, mock.DEFAULT, CallTimeout("late")]
-    with (
-        mock.patch.object(BlockingClient, "call", wraps=client.call, side_effect=outcomes),
-        pytest.raises(CallTimeout),
-    ):
-        run_program(deployment, "Import existing data")
-    assert len(emails(deployment)) == 2000
-
-    client.call(shop.correct, "c42", wanted["c42"], ADDRESS)
-    run_program(deployment, "Import existing data")
-    assert emails(deployment) == wanted | {"c42": ADDRESS}
-
-
-def test_the_import_of_an_id_with_two_addresses_keeps_the_row_that_the_user_chooses(deployment, tmp_path):
-    """The rows belong to different batches. If the first had been sent, the corrected file would not replace it."""
-    file, wrong_row = tmp_path / "customers.csv", "c0,typo@example.com\n"
-    others = "".join(f"c{number},{number}@example.com\n" for number in range(1, 1001))
-    file.write_text(f"id,email\n{wrong_row}{others}c0,{ADDRESS}\n")
-    with pytest.raises(SystemExit, match=r"line 1003: .*'c0'.* keep only one"):
-        run_program(deployment, "Import existing data")
-
-    file.write_text(file.read_text().replace(wrong_row, ""))
-    run_program(deployment, "Import existing data")
-    assert emails(deployment)["c0"] == ADDRESS
-
-
-@pytest.fixture
-def read_customers(shop, tmp_path):
-    """A function that returns what the page's import reads from a file with the given bytes."""
-    (tmp_path / "program.py").write_text(*blocks("data", "Import existing data", "py"))
-
-    def read(data, **options):
-        (tmp_path / "customers.csv").write_bytes(data)
-        return runpy.run_path("program.py")["read_customers"]("customers.csv", **options)
-
-    return read
-
-
-SPREADSHEETS = {
-    "empty rows": "id,email\n,\nc1,zoë@example.com\n\n , \n",
-    "semicolons": "\ufeffid;email;balance\r\nc1;zoë@example.com;1,50\r\n;;\r\n",
-    "tabs": "id\temail\rc1\tzoë@example.com",
-    "title": "sep=;\nCustomers, May;;\n;;\n;id;email\n;c1;zoë@example.com\n",
-    "typed by hand": 'Email , ID\nzoë@example.com\xa0, "c1"\n',
-    "quotes": '"id";"notes";"email"\n"c1";"one;\ntwo";"zoë@example.com"\n',
-    "repeated row": "id,email\nc1,zoë@example.com\nc1,zoë@example.com\n",
-    "repeated header": "ID,Email\nc1,zoë@example.com\nID,Email\n",
-}
-
-
-@pytest.mark.parametrize("form", SPREADSHEETS)
-def test_the_import_reads_files_as_spreadsheets_save_them(read_customers, form):
-    """Each file has the same customer, and no other."""
-    assert read_customers(SPREADSHEETS[form].encode()) == {"c1": "zoë@example.com"}
-
-
-@pytest.mark.parametrize("encoding", ["cp1252", "utf-16"])
-def test_the_import_guesses_no_encoding(read_customers, encoding):
-    """It reads the file once it is given the encoding that the page names."""
-    data = "id,email\nc1,zoë@example.com\n".encode(encoding)
-    with pytest.raises(UnicodeDecodeError):
-        read_customers(data)
-    assert read_customers(data, encoding=encoding) == {"c1": "zoë@example.com"}
-
-
-@pytest.mark.parametrize("data", [b"", b"c1,a@b\n", b"id,email\n,a@b\n", b"id,email\nc1\n", b"id,email\nTotal,2\n"])
-def test_the_import_stops_at_what_is_no_customer(read_customers, data):
-    """A file lacks its header, or a row lacks an id or an address."""
-    with pytest.raises(SystemExit, match=r"customers\.csv.* needs "):
-        read_customers(data)
-
-
-def test_the_import_stops_at_a_row_with_more_cells_than_the_header(read_customers):
-    """A stray delimiter has cut the address in two. Empty cells at the end do no harm."""
-    with pytest.raises(SystemExit, match=r"line 3: .* more cells than the header"):
-        read_customers(b"id,email\nc1,zoe@example.com,,\nc2,ada@example,com\n")
+        client.call(shop.add_missing, dict(records))
+    client.call(shop.add_missing, dict(records[:1000]))
 
 
 def test_a_wrong_value_is_traced_and_corrected(deployment, client, shop):

@@ -87,7 +87,7 @@ TESTED_BY = {
         "before.db": "test_lost_rows_are_copied_from_a_file",
     }
     | dict.fromkeys(("is_vip", "club:Club"), "test_an_old_backup_is_restored_once_its_migration_has_defaults"),
-    "docs/data.md": {"import csv": "test_an_interrupted_import_can_be_repeated"}
+    "docs/data.md": {".import": "test_a_table_is_filled_from_a_file"}
     | dict.fromkeys(("octopii history", "--until", "Shop.correct"), "test_a_wrong_value_is_traced_and_corrected")
     | dict.fromkeys(("Shop.erase", "filler", "octopii compact", "rm -r"), "test_a_customer_is_erased_under_writes")
     | {"CREATE VIRTUAL": "test_a_new_index_keeps_no_deleted_word", "def purge": "test_an_existing_index_is_purged"},
