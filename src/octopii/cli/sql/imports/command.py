@@ -84,7 +84,7 @@ def _parse(argument: str) -> _Options:
                 raise ConfigError(f"--from needs the number of a line; {_USAGE}")
             first_line = int(number)
         elif word in ("--skip", "-skip"):
-            raise ConfigError(".import finds the header of a CSV file by itself, and needs it; leave out --skip")
+            raise ConfigError(f".import finds the header of a CSV file by itself, and needs it; leave out {word}")
         elif word in ("--csv", "-csv"):
             continue  # `sqlite3` needs it; here, whatever is no database is CSV
         elif word.startswith("-"):
