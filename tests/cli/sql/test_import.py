@@ -266,7 +266,7 @@ def test_a_pipe_gets_lines_of_progress(ledger, monkeypatch):
 def test_a_wrong_command_names_its_remedy(ledger):
     for line, remedy in {
         ".import f.csv": "FILE TABLE",
-        ".import --csv --skip 1 f.csv entry": "leave out --skip",
+        ".import --csv --skip 2 f.csv entry": "use --from LINE",
         ".import --from f.csv entry": "number of a line",
         ".import --ascii f.csv entry": "no option --ascii",
         ".import 'f.csv entry": "No closing quotation",

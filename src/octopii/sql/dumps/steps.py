@@ -9,7 +9,7 @@ from typing import TypeAlias
 
 import apsw
 
-from octopii.sql.messages import Row
+from octopii.sql.messages import Row, Value
 
 _VALUE_BYTES = 9  # at most, for a number or the length of a text
 
@@ -104,6 +104,16 @@ def _has_hidden_row_ids(source: apsw.Connection, name: str) -> bool:
     return bool(source.execute(query, (name,)).get)
 
 
+def placeholder(value: Value) -> str:
+    """Return what stands for a value in a statement. A `RawText` travels as a blob."""
+    return "CAST(? AS TEXT)" if isinstance(value, RawText) else "?"
+
+
+def plain_value(value: Value) -> Value:
+    """Return the parameter for that placeholder."""
+    return value.data if isinstance(value, RawText) else value
+
+
 def batches(rows: Iterable[Row], batch_bytes: int) -> Iterator[tuple[str, list[Row]]]:
     """Yield placeholders, and rows of about `batch_bytes` for them."""
     batch: list[Row] = []
@@ -111,8 +121,7 @@ def batches(rows: Iterable[Row], batch_bytes: int) -> Iterator[tuple[str, list[R
     for has_raw_text, run in groupby(rows, lambda row: RawText in map(type, row)):
         for row in run:
             if has_raw_text:
-                placeholders = ",".join("CAST(? AS TEXT)" if isinstance(value, RawText) else "?" for value in row)
-                yield placeholders, [tuple(value.data if isinstance(value, RawText) else value for value in row)]
+                yield ",".join(map(placeholder, row)), [tuple(map(plain_value, row))]
                 continue
             batch.append(row)
             size += _VALUE_BYTES * len(row) + sum(len(value) for value in row if type(value) in (str, bytes))

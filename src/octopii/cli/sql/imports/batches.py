@@ -12,9 +12,10 @@ from msgspec.structs import replace
 from octopii.cli.sql.imports.checked_rows import CheckedRows
 from octopii.cli.sql.imports.records import Record, Records, key_of
 from octopii.cli.sql.imports.start import Start
-from octopii.cli.sql.steps import BATCH_BYTES, RawText, Rows, error_at, placeholder, plain_value
+from octopii.cli.sql.steps import BATCH_BYTES, error_at
 from octopii.client.api.calls import Conditional
 from octopii.sql import Connection
+from octopii.sql.dumps.steps import RawText, Rows, placeholder, plain_value
 from octopii.sql.messages import Command, Execute, Upload, Value
 
 BATCH_SECONDS = 0.025

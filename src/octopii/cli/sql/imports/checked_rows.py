@@ -14,8 +14,8 @@ from typing import Final, NamedTuple
 import msgspec
 import xxhash
 
-from octopii.cli.sql.steps import RawText
 from octopii.errors import ConfigError
+from octopii.sql.dumps.steps import RawText
 from octopii.sql.engine.database import MAX_VALUE_BYTES
 from octopii.sql.messages import Row, Value, encode
 

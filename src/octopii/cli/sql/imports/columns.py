@@ -7,8 +7,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from octopii.cli.sql.steps import quote
 from octopii.sql import Connection
+from octopii.sql.dumps.steps import quote
 from octopii.sql.messages import Value
 
 _DESCRIBE: Final = """

@@ -20,11 +20,11 @@ from octopii.cli.sql.imports.csv_file import read_csv
 from octopii.cli.sql.imports.records import Record, Records
 from octopii.cli.sql.imports.sqlite_file import is_sqlite_file, read_table
 from octopii.cli.sql.imports.start import Start, StartFinder, count_of_rows, describe_progress
-from octopii.cli.sql.steps import quote
 from octopii.cli.terminal import one_line, progress_bar
 from octopii.client.client import BlockingClient
 from octopii.errors import ConfigError, Conflict, OctopiiError
 from octopii.sql import Connection
+from octopii.sql.dumps.steps import quote
 
 PROGRESS_SECONDS = 10.0
 """Seconds between two lines of progress, where there is no terminal for a bar."""
@@ -40,6 +40,8 @@ class _Options(NamedTuple):
     file: str
     table: str
     first_line: int | None
+    skipped_lines: int | None
+    """Users of `sqlite3` write `--skip 1` for a header. Here, that only confirms where the header is."""
 
 
 def run_import(client: BlockingClient, db: Connection, part: str | None, argument: str) -> None:
@@ -51,6 +53,11 @@ def run_import(client: BlockingClient, db: Connection, part: str | None, argumen
     path = resolve_path(options.file)
     with contextlib.ExitStack() as stack:
         with _open_source(path, options.file, table) as source, _progress("checking rows", None) as report:
+            if options.skipped_lines not in (None, source.header_line):
+                raise ConfigError(
+                    f".import finds the header by itself, and loads all rows below it, which is not what --skip "
+                    f"{options.skipped_lines} says; leave that out, or use --from LINE to begin at a later row"
+                )
             rows = stack.enter_context(contextlib.closing(CheckedRows(options.file, source)))
             rows.fill(report)
 
@@ -76,15 +83,12 @@ def _parse(argument: str) -> _Options:
         raise ConfigError(f".import {argument}: {error}") from None
 
     names = []
-    first_line = None
+    first_line = skipped_lines = None
     for word in words:
         if word == "--from":
-            number = next(words, "")
-            if not (number.isascii() and number.isdigit()):
-                raise ConfigError(f"--from needs the number of a line; {_USAGE}")
-            first_line = int(number)
+            first_line = _line_number(word, next(words, ""))
         elif word in ("--skip", "-skip"):
-            raise ConfigError(f".import finds the header of a CSV file by itself, and needs it; leave out {word}")
+            skipped_lines = _line_number(word, next(words, ""))
         elif word in ("--csv", "-csv"):
             continue  # `sqlite3` needs it; here, whatever is no database is CSV
         elif word.startswith("-"):
@@ -93,7 +97,13 @@ def _parse(argument: str) -> _Options:
             names.append(word)
     if len(names) != 2 or not all(names):
         raise ConfigError(f"{_USAGE}, with quotes around a name that has spaces")
-    return _Options(names[0], names[1], first_line)
+    return _Options(names[0], names[1], first_line, skipped_lines)
+
+
+def _line_number(option: str, text: str) -> int:
+    if not (text.isascii() and text.isdigit()):
+        raise ConfigError(f"{option} needs the number of a line; {_USAGE}")
+    return int(text)
 
 
 @contextlib.contextmanager

@@ -11,8 +11,8 @@ from octopii.base.text import UNDECODABLE
 from octopii.cli.sql.imports.checked_rows import CHUNK_BYTES, CHUNK_ROWS, Chunk, Source
 from octopii.cli.sql.imports.columns import BadCell, Column, Table
 from octopii.cli.sql.script import MAX_PENDING_CHARACTERS
-from octopii.cli.sql.steps import quote
 from octopii.errors import ConfigError
+from octopii.sql.dumps.steps import quote
 from octopii.sql.engine.database import MAX_VALUE_BYTES
 
 MAX_HEADER_LINE = 100

@@ -8,8 +8,8 @@ import apsw
 
 from octopii.cli.sql.imports.checked_rows import CHUNK_BYTES, CHUNK_ROWS, Chunk, Source
 from octopii.cli.sql.imports.columns import Table
-from octopii.cli.sql.steps import quote, select_rows
 from octopii.errors import ConfigError
+from octopii.sql.dumps.steps import quote, select_rows
 from octopii.sql.messages import Row, encode
 
 _MAGIC: Final = b"SQLite format 3\0"
