@@ -46,6 +46,11 @@ def test_a_description_has_counted_numbers(member, run, query, names):
     assert names_of(run(member, query)) == names  # from the cache
 
 
+def test_a_semicolon_may_precede_a_copy(member):
+    member.execute(";CREATE TABLE copied AS SELECT * FROM wide")
+    assert names_of(member.execute("SELECT * FROM copied")) == NAMES
+
+
 def test_names_that_a_user_has_written_stay(member):
     member.execute('CREATE TABLE own ("at:4", "at:1700000000")')
     assert names_of(member.execute('SELECT *, 1 AS "at:80" FROM own')) == ["at:4", "at:1700000000", "at:80"]

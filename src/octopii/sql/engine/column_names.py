@@ -17,7 +17,7 @@ from typing import Any, Final, TypeAlias
 import apsw
 
 from octopii.sql.messages import Parameters, Row
-from octopii.sql.tokens import quote, token_matches, tokens, unquote
+from octopii.sql.tokens import from_first_word, quote, token_matches, tokens, unquote
 
 Query: TypeAlias = Callable[..., list[Any]]
 """`Restrictions.query`."""
@@ -93,7 +93,8 @@ class ColumnNames:
         # Renaming the columns afterwards would fail beside a broken view. And the length of the first definition
         # would decide where later pages lie. So this looks at the definition that the statement is about to store.
         try:
-            operands = [row[5] for row in self._query(f"EXPLAIN {sql[:end]}", parameters, read=_decodable_rows)]
+            explain = f"EXPLAIN {from_first_word(sql[:end])}"
+            operands = [row[5] for row in self._query(explain, parameters, read=_decodable_rows)]
         except (apsw.SQLError, apsw.BindingsError):  # the statement reports its own mistakes
             return sql
         definitions = [each for each in operands if each and each.startswith("CREATE TABLE ")]

@@ -12,7 +12,7 @@ from octopii.sql.engine.known import MAX_KNOWN_CHARACTERS, MAX_KNOWN_STATEMENTS
 from octopii.sql.messages import Parameters, Result, Statement
 from octopii.sql.tables.parameters import copy_parameters, plain_text
 from octopii.sql.tables.stack import TOO_DEEP, require_reserve
-from octopii.sql.tokens import first_word, token_matches
+from octopii.sql.tokens import first_word, from_first_word
 from octopii.version import DB_REMEDIES_VERSION, LIKE_SQLITE3_VERSION, STACK_RESERVE_VERSION
 
 GivenParameters: TypeAlias = Sequence[Any] | Mapping[str, Any]
@@ -147,9 +147,8 @@ class Db(_TupleRows):
         """Raise the error of a statement that has no set to run with, for example if its table is missing."""
         if not is_in_effect(LIKE_SQLITE3_VERSION):
             return
-        start = next(token.start() for token in token_matches(text) if token[0] != ";")
         with suppress(sqlite3.ProgrammingError):  # the values are missing, which is noticed after the compilation
-            self._run(Statement(f"EXPLAIN QUERY PLAN {text[start:]}"))
+            self._run(Statement(f"EXPLAIN QUERY PLAN {from_first_word(text)}"))
 
     def commit(self) -> NoReturn:
         """Raises `NotSupportedError`, because a command commits by returning."""
