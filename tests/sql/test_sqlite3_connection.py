@@ -492,7 +492,7 @@ def test_remedy_gives_an_engine_that_only_reads(cluster, count):
 
 
 def test_defaultdict_supplies_missing_parameters(db):
-    assert db.execute("SELECT :a, :नाम", defaultdict(int, a=1)).fetchall() == [(1, 0)]
+    assert db.execute("SELECT :a, :नाम, #b", defaultdict(int, a=1)).fetchall() == [(1, 0, 0)]
 
 
 def test_negative_size_fetches_all_rows_on_any_connection(cluster):

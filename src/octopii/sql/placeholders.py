@@ -10,8 +10,8 @@ from octopii.sql.tokens import token_matches
 MAX_CACHED_STATEMENTS = 128
 """Statements whose names of parameters are remembered."""
 
-# For SQLite, every sign beyond ASCII is a letter. A token would end at a combining vowel, for example.
-_PLACEHOLDER: Final = re.compile(r"[:@$][\w$\x80-\U0010ffff]+|\?[0-9]+")
+NAMED_PLACEHOLDER: Final = re.compile(r"[:@$#][\w$\x80-\U0010ffff]+|\?[0-9]+")
+"""For SQLite, every sign beyond ASCII is a letter. A token would end at a combining vowel, for example."""
 
 
 def named_values(sql: str, parameters: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
@@ -26,5 +26,5 @@ def named_values(sql: str, parameters: Mapping[str, Any]) -> Iterator[tuple[str,
 
 @lru_cache(MAX_CACHED_STATEMENTS)
 def _names(sql: str) -> list[str]:
-    found = (_PLACEHOLDER.match(sql, token.start()) for token in token_matches(sql))
+    found = (NAMED_PLACEHOLDER.match(sql, token.start()) for token in token_matches(sql))
     return [placeholder[0][1:] for placeholder in found if placeholder]

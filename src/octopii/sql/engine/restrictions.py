@@ -3,7 +3,6 @@
 SQLite asks for each table, function and setting of a statement when it prepares it.
 """
 
-import re
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, Final, NoReturn, TypeAlias
@@ -17,6 +16,7 @@ from octopii.sql.engine.search_limit import FIND_INDEXES, SearchLimit, may_rank
 from octopii.sql.engine.search_values import check_columns, check_locales
 from octopii.sql.flags import FLAGS, QUERY_ONLY
 from octopii.sql.messages import Parameters, Value
+from octopii.sql.placeholders import NAMED_PLACEHOLDER
 from octopii.sql.tokens import first_word, token_matches
 from octopii.version import (
     DB_REMEDIES_VERSION,
@@ -67,7 +67,6 @@ _BUILD_PRAGMAS: Final = frozenset({"auto_vacuum", "compile_options", "max_page_c
 _DATE_FUNCTIONS: Final = {"date": 1, "datetime": 1, "julianday": 1, "strftime": 2, "time": 1, "unixepoch": 1}
 _LOCAL_MODIFIERS: Final = ("localtime", "utc")
 _MODIFIER_CHARACTERS: Final = len("localtime\0")
-_PLACEHOLDER: Final = re.compile(r"[:@$#][\w$\x80-\U0010ffff]+")  # as in SQLite, all signs beyond ASCII are letters
 _QUOTES: Final = "'\"`[]"
 
 _WRITES: Final = frozenset({apsw.SQLITE_INSERT, apsw.SQLITE_UPDATE, apsw.SQLITE_DELETE})
@@ -390,7 +389,7 @@ def _date_arguments(
     commas = [-1]  # for each open parenthesis, the commas until its values count; negative if they never do
     highest, before = 0, ""
     for match in token_matches(sql):
-        placeholder = _PLACEHOLDER.match(sql, match.start()) if as_in_sqlite else None
+        placeholder = NAMED_PLACEHOLDER.match(sql, match.start()) if as_in_sqlite else None
         token = (placeholder or match)[0]
         counts = commas[-1] == 0
         if token == "(":
