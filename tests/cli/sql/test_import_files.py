@@ -52,6 +52,7 @@ def read(data, columns=COLUMNS):
         'sku,twice,name,cents\n007,300,"Tee, ""grün""\nlose",150\n008,,,\n',
         f'Name\n"Prices; all, of them\n,,\n\n{CLEAN}',
         CLEAN.replace("150\n", "150\n\n,,\n  \nsku,name,cents\n") + ",,\n",
+        CLEAN.replace("150\n", '150\n\ufeff"sku",name,cents\n').encode("utf-8-sig"),
     ],
 )
 def test_a_file_gives_the_same_rows_however_it_was_saved(data):
@@ -80,6 +81,7 @@ def test_the_declared_type_decides_what_a_cell_becomes(declared, cells, values):
     [
         *((name, "1,5") for name in ("INT", "REAL", "NUMERIC", "BOOL")),
         *(("INTEGER", cell) for cell in ("1.5", "1.000", "1_000", "٣", "NULL", str(2**63), "9" * 5000)),
+        *(("INTEGER", cell) for cell in ("1e30", f"{2**53 + 1}.0")),
         *(("REAL", cell) for cell in ("nan", "1 000", "$5", "1.2.3")),
     ],
     ids=lambda text: text[:20],
@@ -99,6 +101,8 @@ def test_a_cell_that_sqlite_would_misread_is_refused(declared, cell):
         (f"{CLEAN}009,Te", r"line 5, column 3 \(cents\): the row is cut off"),
         (f'{CLEAN}009,"Te', r"line 5, column 2 \(name\): the quote is not closed"),
         (f'{CLEAN}"0\n9","Te,1\n010,"b",2\n', r"line 5, column 2 \(name\): the quote is not closed"),
+        (f"sku,name\n006,Cake\n{CLEAN}", "line 3, column 3: the row has 3 cells"),
+        ("sku,name\n006,Cake\nName,SKU\nTea,007\n", "line 3: it looks like another header"),
         ("cents,name\n1,5,\n", "line 2, column 3: the row has 3 cells"),
         (CLEAN.encode("cp1252"), "line 2, character 15: the text is not UTF-8.* iconv"),
         ("007,Tee,150\n", r"no header .*\(line 1 is '007,Tee,150'\).*: sku,name,cents$"),

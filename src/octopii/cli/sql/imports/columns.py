@@ -20,6 +20,7 @@ _INTEGER: Final = re.compile(r"[-+]?[0-9]+")
 _NUMBER: Final = re.compile(r"[-+]?(?:(?:[0-9]+(?:\.[0-9]*)?|\.[0-9]+)(?:e[-+]?[0-9]+)?|inf|infinity)", re.I | re.A)
 _THOUSANDS: Final = re.compile(r"[-+]?[1-9][0-9]{0,2}\.000")
 _INTEGER_LIMIT: Final = 2**63
+_EXACT_FLOAT_LIMIT: Final = 2**53
 _SAFE_DIGITS: Final = 18  # any number with so many is below that limit
 _TRUTHS: Final = {"true": 1, "t": 1, "yes": 1, "y": 1, "false": 0, "f": 0, "no": 0, "n": 0}
 
@@ -48,9 +49,13 @@ def _number(cell: str) -> int | float | None:
 
 def _integer(cell: str) -> int | float | None:
     number = _number(cell)
+    if not isinstance(number, float):
+        return number
     # Programs write 1.0 for 1 in a column with empty cells. But in many countries, 1.000 is a thousand.
-    if isinstance(number, float) and (not number.is_integer() or _THOUSANDS.fullmatch(cell.strip())):
+    if not number.is_integer() or _THOUSANDS.fullmatch(cell.strip()):
         raise BadCell("is not an integer; write it like 1234, or use a column of the type REAL")
+    if abs(number) >= _EXACT_FLOAT_LIMIT:
+        raise BadCell("would be rounded; write all its digits without a point, or use a column of the type REAL")
     return number
 
 

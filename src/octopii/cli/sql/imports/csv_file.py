@@ -53,11 +53,11 @@ def _decoded_lines(text: TextIO, name: str) -> Iterator[str]:
             )
         if len(line) == MAX_PENDING_CHARACTERS:
             raise ConfigError(f"{name}, line {number}: it has {len(line):,} characters or more; is this a CSV file?")
-        yield line
+        yield line.removeprefix("\ufeff")  # where files were joined
 
 
 def _find_header(lines: Sequence[str], name: str, table: Table) -> _Header:
-    """Return the first line that names the most columns. A title may happen to name one too."""
+    """Return the first line of only names, or else the first that names the most columns. A title may name one too."""
     best, most = None, 0
     for number, line in enumerate(lines, 1):
         for delimiter in _DELIMITERS:
@@ -66,6 +66,8 @@ def _find_header(lines: Sequence[str], name: str, table: Table) -> _Header:
             if count > most:
                 has_spaces = line.count(f"{delimiter} ") == len(cells) - 1 > 0
                 best, most = _Header(number, delimiter, has_spaces, cells), count
+                if 1 < count == sum(1 for cell in cells if cell.strip()):
+                    return best  # the wider header of a joined file must not turn the rows above it into a title
     if best is None:
         names = ",".join(column.name for column in table.columns if not column.is_generated)
         first = next((f"line {n} is {line.strip()!r:.80}" for n, line in enumerate(lines, 1) if line.strip()), "")
@@ -74,6 +76,10 @@ def _find_header(lines: Sequence[str], name: str, table: Table) -> _Header:
             f"CSV file with a line such as: {names}"
         )
     return best
+
+
+def _folded(cells: Iterable[str]) -> set[str]:
+    return {cell.strip().casefold() for cell in cells}
 
 
 class _RowParser:
@@ -110,14 +116,20 @@ class _RowParser:
         )
         width = len(header.cells)
         repeated = header.cells if width > 1 else None  # a single word may well be a value
+        names = _folded(repeated or [])
         lines: list[int] = []
         rows: list[list[str]] = []
         line = header.line + 1
         try:
             for cells in reader:
-                if cells and (cells[0].strip() or "".join(cells).strip()) and cells != repeated:
+                if cells and ((first := cells[0].strip()) or "".join(cells).strip()) and cells != repeated:
                     if len(cells) != width:
                         raise self._wrong_width(line, len(cells))
+                    if first.casefold() in names and _folded(cells) == names:
+                        raise ConfigError(
+                            f"{self._name}, line {line}: it looks like another header; split the file above it, or, "
+                            "if it is a row, remove it and add it with INSERT"
+                        )
                     lines.append(line)
                     rows.append(cells)
                 line += len(self._row_lines)
