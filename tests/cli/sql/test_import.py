@@ -212,6 +212,34 @@ def test_a_run_with_a_chosen_line_can_be_repeated_as_it_was_typed(ledger):
     assert ledger.numbers() == NUMBERS[5:]
 
 
+def test_a_chosen_line_is_an_answer_only_after_a_question(ledger):
+    ledger.write([*range(12), -1, *range(13, 20)])
+    ledger.load("--from 1 f.csv", code=EXIT_REJECTED)
+    ledger.write([0, 99, *NUMBERS[2:]])
+    assert "f.csv has other rows there" in ledger.load("--from 1 f.csv", code=EXIT_USAGE)
+    ledger.load("--from 1 f.csv")
+    assert ledger.numbers() == [*range(12), 0, 99, *NUMBERS[2:]]
+
+
+@pytest.mark.parametrize("bad", [12, 15])
+def test_the_rows_above_a_chosen_line_are_neither_doubled_nor_lost_unasked(ledger, bad):
+    ledger.output("INSERT INTO entry VALUES (5, 'of another writer')")
+    ledger.write([-1 if n == bad else n for n in NUMBERS])
+    ledger.load("--from 14 f.csv", code=EXIT_REJECTED)
+    ledger.write(NUMBERS)
+    advice = re.search(r"only the others, add (--from \d+)", ledger.load(code=EXIT_USAGE))
+    ledger.load(f"{advice[1]} f.csv")
+    assert ledger.numbers() == NUMBERS[12:]
+
+
+def test_another_file_with_the_same_first_row_leaves_a_failed_import_its_progress(ledger):
+    kill(ledger, commits=True)
+    ledger.write([0, 30], "other.csv")
+    ledger.load("--from 1 other.csv")
+    ledger.load()
+    assert sorted(ledger.numbers()) == [0, *NUMBERS, 30]
+
+
 def test_a_file_that_has_grown_names_its_first_new_line(ledger):
     ledger.load()
     ledger.write(range(25))
@@ -239,6 +267,15 @@ def test_an_emptied_table_gets_all_rows_again(ledger):
     ledger.output("DELETE FROM entry")
     assert "the table is empty again" in ledger.load()
     assert ledger.numbers() == NUMBERS
+
+
+def test_an_emptied_table_gets_all_rows_again_also_of_its_second_file(ledger):
+    kill(ledger, commits=True)
+    ledger.output("DELETE FROM entry")
+    ledger.write(range(20, 40), "other.csv")
+    ledger.load("other.csv")
+    ledger.load()
+    assert sorted(ledger.numbers()) == list(range(40))
 
 
 def test_a_run_does_not_skip_rows_that_were_deleted_meanwhile(ledger):

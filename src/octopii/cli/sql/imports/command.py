@@ -166,7 +166,7 @@ def _settle(db: Connection, records: Records, name: str, known: Record) -> Recor
 
 
 def _what_is_in(record: Record, rows: CheckedRows) -> str:
-    if record.pending is None and record.done.rows == record.skipped:
+    if not record.has_rows:
         return f"no row of {rows.name} was loaded"
     progress = describe_progress(record, rows.source.unit)
     return f"{rows.name} is loaded {progress}; to continue, repeat this .import, which doubles no row"

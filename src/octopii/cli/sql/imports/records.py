@@ -57,6 +57,13 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     attempt: int = 0
     """With `run`, this makes the key of that batch. Attempt 0 is the witness."""
     is_finished: bool = False
+    asked_about: str = ""
+    """The digest of the last file that could not continue this import, so that its user was asked for `--from`."""
+
+    @property
+    def has_rows(self) -> bool:
+        """Whether some of its rows are in, or may be."""
+        return self.pending is not None or self.done.rows > self.skipped
 
     def may_be_of_part(self, part: str | None) -> bool:
         """Whether it may belong to this database. The only one of a composite can be used without its name."""

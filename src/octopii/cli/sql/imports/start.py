@@ -3,7 +3,6 @@
 A file is recognised by its rows, so it may have been renamed, or saved in another way.
 """
 
-import contextlib
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -35,34 +34,31 @@ class StartFinder:
 
     def find(self) -> Start:
         """Return where to begin: at the line of `--from`, or after the rows that are in. Raises `ConfigError`."""
-        chosen_line = self.fresh.chosen_line
+        stored = {name: each for name, each in self.records.read().items() if each.may_be_of_part(self.fresh.part)}
         earlier = {
-            name: self.records.settle(name, record)
-            for name, record in self.records.read().items()
-            if self._may_be_same_file(record)
+            name: self.records.settle(name, each) for name, each in stored.items() if self._may_be_same_file(each)
         }
-        loaded = {name: each for name, each in earlier.items() if each.pending or each.done.rows > each.skipped}
         note = ""
-        if chosen_line is None and loaded and not self.count_rows(1):
-            note = f"the table is empty again, so all rows of {self.rows.name} are loaded"
-        elif chosen_line is None:
-            for name, record in loaded.items():
-                if start := self._continue(name, record):
+        if self.count_rows(1):
+            for name, record in earlier.items():
+                if self._may_continue(record) and (start := self._continue_or_ask(name, record)):
                     return start
         else:
-            # Whoever repeats a command that has failed wants to continue it. If that cannot be done, `--from` is the
-            # answer to an error that has said so.
-            for name, record in loaded.items():
-                if record.chosen_line == chosen_line and not record.is_finished:
-                    with contextlib.suppress(ConfigError):
-                        if start := self._continue(name, record):
-                            return start
+            if self.fresh.chosen_line is None and any(each.has_rows for each in earlier.values()):
+                note = f"the table is empty again, so all rows of {self.rows.name} are loaded"
+            # The rows of other files are gone too. Once this run has added some, nothing would show that any more.
+            for name, record in (stored | earlier).items():
+                if record.done.rows > record.skipped:
+                    self.records.delete(name)
+                    earlier.pop(name, None)
 
-        for name, record in earlier.items():
-            if not record.is_finished:
-                self.records.delete(name)
         cursor = RowCursor(self.rows)
-        cursor.skip_to_line(chosen_line or 1)
+        cursor.skip_to_line(self.fresh.chosen_line or 1)
+        for name, record in earlier.items():
+            # Whoever loads all rows of a file with another name does not complete the earlier one, which can go on.
+            is_another_file = record.has_rows and record.path != self.fresh.path and not cursor.position.rows
+            if not record.is_finished and not is_another_file:
+                self.records.delete(name)
         record = replace(self.fresh, skipped=cursor.position.rows, done=cursor.position)
         # Two runs that begin at the same moment choose the same name, so only one of them can create the record.
         return Start(f"{self.rows.digest}{record.part or ''}", record, cursor, note)
@@ -70,20 +66,34 @@ class StartFinder:
     def _may_be_same_file(self, record: Record) -> bool:
         # After a finished import, a file of the same name with other rows is the next delivery.
         is_same_unfinished = record.path == self.fresh.path and not record.is_finished
-        return record.may_be_of_part(self.fresh.part) and (
-            is_same_unfinished or record.first_row == self.fresh.first_row
-        )
+        return is_same_unfinished or record.first_row == self.fresh.first_row
+
+    def _may_continue(self, record: Record) -> bool:
+        if self.fresh.chosen_line is None:
+            return record.has_rows or record.skipped > 0
+        # Whoever repeats a command that has failed wants to continue it.
+        return record.has_rows and record.chosen_line == self.fresh.chosen_line and not record.is_finished
+
+    def _continue_or_ask(self, name: str, record: Record) -> Start | None:
+        """Like `_continue`. The `--from` of a failed run answers its error only if the user has seen that error."""
+        try:
+            return self._continue(name, record)
+        except ConfigError:
+            if record.asked_about != self.rows.digest:
+                self.records.write(name, replace(record, asked_about=self.rows.digest))
+            elif self.fresh.chosen_line is not None:
+                return None
+            raise
 
     def _continue(self, name: str, record: Record) -> Start | None:
-        """Return the start after an earlier run, or None if that has finished another file."""
+        """Return the start after an earlier run, or None if that has loaded another file."""
         file, unit = self.rows.name, self.rows.source.unit
         cursor = RowCursor(self.rows)
         cursor.skip_rows(record.done.rows)
-        count = record.done.rows - record.skipped
         again = "to load all rows again, add --from 1"
 
         if cursor.position.digest != record.done.digest:
-            if record.is_finished and record.path != self.fresh.path:
+            if record.path != self.fresh.path and (record.is_finished or self.fresh.chosen_line is not None):
                 return None
             raise ConfigError(
                 f"an earlier run has loaded {record.path} {describe_progress(record, unit)}, but {file} has other rows "
@@ -99,8 +109,7 @@ class StartFinder:
             )
         if record.is_finished and record.done.rows == self.rows.count:
             raise ConfigError(f"an earlier run has already loaded the rows of {file}; {again}")
-        if record.is_finished or self.count_rows(count) < count:
-            doubt = "and has finished" if record.is_finished else "but the table now has fewer rows"
+        if doubt := self._doubt(record):
             raise ConfigError(
                 f"an earlier run has loaded the rows of {file} before {unit} {line}, {doubt}; to load only the others, "
                 f"add --from {line}; {again}"
@@ -108,6 +117,15 @@ class StartFinder:
         note = f"an earlier run has loaded the rows of {file} before {unit} {line}, so this one continues there"
         continued = replace(self.fresh, chosen_line=record.chosen_line, skipped=record.skipped, done=cursor.position)
         return Start(name, continued, cursor, note)
+
+    def _doubt(self, record: Record) -> str:
+        """Return why the user may not want to continue after the rows of a run, or an empty text."""
+        count = record.done.rows - record.skipped
+        if record.is_finished:
+            return "and has finished"
+        if record.skipped and self.fresh.chosen_line is None:
+            return f"except for those that --from {record.chosen_line} has left out"
+        return "but the table now has fewer rows" if self.count_rows(count) < count else ""
 
 
 def describe_progress(record: Record, unit: str) -> str:
