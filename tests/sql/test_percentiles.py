@@ -31,7 +31,7 @@ def compare(member, query, *values):
     [
         ("percentile(value, 95)", "[505, 1210, 1410]", 1390.0),
         ("percentile_cont(value, 0.95) OVER ()", "[505, 1210, 1410]", 1390.0),
-        ("median(value)", "[5e-324, 1e-323]", 5e-324),
+        ("percentile_cont(value, 0.5)", "[5e-324, 1e-323]", 5e-324),
     ],
 )
 def test_the_interpolation_rounds_both_products(call, values, expected):
@@ -53,7 +53,7 @@ def test_results_equal_those_of_sqlite(window, monkeypatch):
             *(repr(rng.choice((rng.random(), rng.randrange(99)))) for _ in range(9)),
         ]
         values = f"[{','.join(rng.choices(pool, k=rng.randrange(15)))}]"
-        calls = f"percentile(value, ?1 * 100) {window}, percentile_cont(value, ?1) {window}, median(value) {window}"
+        calls = f"percentile(value, ?1 * 100) {window}, percentile_cont(value, ?1) {window}"
         compare(member, f"SELECT {calls} FROM json_each(?2)", rng.choice((0, 1, rng.random(), rng.random())), values)
 
 
@@ -64,7 +64,7 @@ def test_errors_equal_those_of_sqlite(name):
     for first in odd:
         compare(member, f"SELECT {name}(?, 1)", first)
         compare(member, f"SELECT {name}(NULL, ?)", first)
-        compare(member, "SELECT median(?)", first)
+        compare(member, "SELECT percentile(?, 50)", first)
     for step in (0.0001, 0.5):
         compare(member, f"SELECT {name}(value, key * ?) FROM json_each('[1, 2]')", step)
     compare(member, f"SELECT {name}(1)")
@@ -111,4 +111,4 @@ def test_a_class_can_define_its_own():
     class Own(sql.SqliteStateMachine):
         sql_functions = (sql.Function("Percentile", lambda *_: "own"),)
 
-    assert Member(cls=Own).execute("SELECT percentile(1, 2), median(3)").rows == [("own", 3.0)]
+    assert Member(cls=Own).execute("SELECT percentile(1, 2), percentile_cont(3, 1)").rows == [("own", 3.0)]

@@ -18,11 +18,12 @@ from tests.cli.processes import one_line
 from tests.cli.sql.databases import VALUES, Shell, create, describe
 
 TABLE = "CREATE TABLE entry (n INTEGER CHECK (n >= 0), note TEXT)"  # without a key, nothing else prevents doubles
+ORDERS = "CREATE TABLE orders (id INTEGER PRIMARY KEY AUTOINCREMENT); CREATE TABLE line (of INTEGER REFERENCES orders)"
 NUMBERS = list(range(20))
 
 
 class Ledger(sql.ReplicatedWithTables):
-    schema = (TABLE,)
+    schema = (TABLE, ORDERS)
 
 
 class Killed(BaseException):
@@ -117,7 +118,8 @@ def test_a_fault_at_the_end_of_the_file_keeps_all_rows_out(ledger):
 def test_a_corrected_copy_continues_at_the_line_that_a_constraint_refused(ledger):
     ledger.write([*range(12), -1, *range(13, 20)])
     error = ledger.load(code=EXIT_REJECTED)
-    assert "f.csv, line 14: CHECK constraint failed: n >= 0; f.csv is loaded up to line 13 (12 rows)" in error
+    assert "f.csv, line 14: CHECK constraint failed: n >= 0; correct or remove that row" in error
+    assert "f.csv is loaded up to line 13 (12 rows)" in error
     ledger.write(NUMBERS, "corrected.csv")
     assert "before line 14, so this one continues there" in ledger.load("corrected.csv")
     assert ledger.numbers() == NUMBERS
@@ -325,3 +327,16 @@ def test_the_refusal_of_restore_names_an_import_that_works(ledger, tmp_path, opt
 def test_a_copy_of_the_tables_of_a_class_can_be_replaced(shell, tmp_path):
     create(tmp_path / "old.db", "CREATE TABLE octopii_schema (number)")
     shell.output(".restore old.db\n.restore --replace old.db")
+
+
+def test_the_number_of_a_deleted_row_is_not_given_again(ledger, tmp_path):
+    create(tmp_path / "old.db", f"{ORDERS}; INSERT INTO orders VALUES (1), (7); DELETE FROM orders WHERE id = 7")
+    assert ledger.run(".import old.db orders").returncode == 0
+    assert ledger.output("INSERT INTO orders DEFAULT VALUES RETURNING id").split() == ["8"]
+
+
+def test_a_class_gets_no_orphan_unless_the_user_turns_foreign_keys_off(ledger, tmp_path):
+    (tmp_path / "lines.csv").write_text("of\n404\n")
+    assert "run PRAGMA foreign_keys=OFF before .import" in one_line(ledger.run(".import lines.csv line"))
+    assert ledger.run("PRAGMA foreign_keys=OFF;\n.import lines.csv line").returncode == 0
+    assert ledger.output("SELECT of FROM line").split() == ["404"]

@@ -189,3 +189,34 @@ def test_other_statements_get_no_steps_of_a_script(large):
     large.run("SELECT sum(parent + 1 + id) FROM item")
     with pytest.raises(ScriptError, match="MAX_STEPS"):
         large.rows("SELECT sum(parent + 1 + id) FROM item")
+
+
+STAMPED = "CREATE TABLE old (a); CREATE TABLE new (a, created DEFAULT CURRENT_TIMESTAMP);"
+
+
+def test_copy_of_no_rows_needs_no_clock_for_a_default(db):
+    """Every script has to run on an empty database, and this is the only way to add such a column."""
+    db.run(STAMPED + "INSERT INTO new (a) SELECT a FROM old", None)
+    assert db.rows("SELECT * FROM new") == []
+
+
+@pytest.mark.parametrize(
+    "statements",
+    [
+        "INSERT INTO new (a) SELECT count(*) FROM old",
+        "INSERT INTO old VALUES ('2020'); INSERT INTO new SELECT a, a FROM old WHERE a < date()",
+        "INSERT INTO old SELECT 1 WHERE date() > '2020'",
+        "CREATE TABLE third AS SELECT date(), count(*) FROM old",
+    ],
+)
+def test_statement_whose_rows_depend_on_the_clock_needs_one(db, statements):
+    with pytest.raises(ScriptError, match="no clock"):
+        db.run(STAMPED + statements, None)
+
+
+def test_output_of_schema_runs_with_the_tables_of_sqlite_itself(db):
+    db.run(
+        "CREATE TABLE t (id INTEGER PRIMARY KEY AUTOINCREMENT);\nCREATE TABLE sqlite_sequence(name,seq);\n"
+        "CREATE TABLE sqlite_stat1(tbl,idx,stat);\nINSERT INTO t DEFAULT VALUES;"
+    )
+    assert db.rows("SELECT * FROM sqlite_sequence") == [("t", 1)]

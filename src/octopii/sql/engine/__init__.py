@@ -37,7 +37,7 @@ Functions:
     calls               lets SQLite call functions in Python
     mathematics         `sin`, `pow` and the like, with the same digits on every host
     ranking             the same for the rank of FTS5
-    percentiles         the same for `percentile` and `median`
+    percentiles         the same for `percentile`
     search_limit        refuses a search that would take too long to rank one row
     patterns            `REGEXP` in linear time
     python_patterns     the same with the results of Python, for Django and SQLAlchemy

@@ -1,8 +1,8 @@
-"""`percentile`, `percentile_cont` and `median`, with the same digits on every host.
+"""`percentile` and `percentile_cont`, with the same digits on every host.
 
 SQLite interpolates with two products and a sum, and its build for ARM leaves one product unrounded. These round both,
-as SQLite 3.55 does on x86, and have its errors. The median differs only for the tiniest floats, and `percentile_disc`
-does not interpolate.
+as SQLite 3.55 does on x86, and have its errors. `median` keeps its speed, because halves are exact but for the tiniest
+floats, and `percentile_disc` does not interpolate.
 
 As in SQLite, a value takes 8 bytes, and a call counts no further steps. So `MAX_STEPS` limits the memory.
 """
@@ -25,16 +25,16 @@ MAX_SORTED_AT_ONCE = 100_000
 
 _TOLERANCE: Final = 0.001  # by which the fractions of two rows may differ
 
-# For each function, its number of arguments, and the fraction that stands for the highest value.
-_FUNCTIONS: Final = {"percentile": (2, 100.0), "percentile_cont": (2, 1.0), "median": (1, 1.0)}
+# For each function, the fraction that stands for the highest value.
+_FUNCTIONS: Final = {"percentile": 100.0, "percentile_cont": 1.0}
 
 
 def define_percentiles(connection: apsw.Connection, own_functions: Functions) -> None:
     """Replace SQLite's functions, except those that the `own_functions` of a class replace."""
-    for name, (arguments, whole) in _FUNCTIONS.items():
-        if not any(each.name.lower() == name and each.arguments in (-1, arguments) for each in own_functions):
+    for name, whole in _FUNCTIONS.items():
+        if not any(each.name.lower() == name and each.arguments in (-1, 2) for each in own_functions):
             factory: Any = partial(_Percentile, name, whole)
-            connection.create_window_function(name, factory, arguments, flags=apsw.SQLITE_INNOCUOUS)
+            connection.create_window_function(name, factory, 2, flags=apsw.SQLITE_INNOCUOUS)
 
 
 def _error(message: str) -> apsw.Error:
@@ -54,7 +54,7 @@ class _Percentile:
         self._values = array("d")
         self._is_sorted = False  # from the first result on, because a window asks again after each row
 
-    def step(self, value: Value, argument: Value = 0.5) -> None:
+    def step(self, value: Value, argument: Value) -> None:
         if argument != self._argument:
             self._check_fraction(argument)
         if value is None:
@@ -78,7 +78,7 @@ class _Percentile:
         elif abs(self._fraction - fraction) > _TOLERANCE:
             raise _error(f"the fraction argument to {self._name}() is not the same for all input rows")
 
-    def inverse(self, value: Value, _argument: Value = None) -> None:
+    def inverse(self, value: Value, _argument: Value) -> None:
         if value is not None:
             values = self._sorted()
             number = float(value)

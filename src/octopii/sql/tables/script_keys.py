@@ -55,6 +55,7 @@ def find_broken_key(query: Callable[..., list[Row]], changed: Set[str], lost_an_
         for (missing,) in query(_FIRST_ORPHAN, child):
             return (
                 f"a row of {child!r} would refer to a missing row of {missing!r}; nothing cascades in a script that "
-                "drops a table or turns foreign keys off, so let the script delete or correct such rows"
+                "drops a table or turns foreign keys off, so let the script delete or correct such rows. PRAGMA "
+                "foreign_key_check lists those that were there before"
             )
     return ""

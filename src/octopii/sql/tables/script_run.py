@@ -15,7 +15,7 @@ from octopii.sql.messages import Failure, Row, Statement, Value
 from octopii.sql.tables.counters import KeptCounters
 from octopii.sql.tables.script_keys import alters_keys, find_broken_key
 from octopii.sql.tables.script_text import ScriptText, dropped_or_renamed, drops_table, translate
-from octopii.sql.tokens import tokens, unquote
+from octopii.sql.tokens import main_verb, quote, tokens, unquote
 
 # The actions of SQLite's authorizer that have a table as their first or second name.
 _CHANGES_ROWS: Final = frozenset({
@@ -31,8 +31,8 @@ _TABLE_NAMES: Final = "SELECT name FROM sqlite_schema WHERE type = 'table'"
 
 _NO_MOMENT: Final = (
     "reads the date or random numbers, perhaps through a default or a trigger, but a script has no clock and no random "
-    "numbers on an empty database: write a constant, or change these rows in a command. During an upgrade from 1.8, it "
-    "has none either, so finish that first"
+    "numbers on an empty database, where it meets only the rows that scripts insert: write a constant for those, leave "
+    "them out, or change them in a command. During an upgrade from 1.8, it has none either, so finish that first"
 )
 
 
@@ -52,6 +52,7 @@ class ScriptTransaction:
         self._changed: set[str] = set()  # the tables whose rows or keys may have changed, in lower case
         self._dropped: set[str] = set()
         self._lost_an_index: set[str] = set()
+        self._read: set[str] = set()  # by the running statement
         self.has_used_moment: bool = False
 
     def run(self, script: str) -> None:
@@ -110,6 +111,8 @@ class ScriptTransaction:
 
         HOST.has_read_time = False
         self._running = text
+        self._read.clear()
+        changes_before = self._database.counters.total_changes
         self._database.resume(self._time)  # an SQL function may have used another database
         result = self._database.run(statement)
         if isinstance(result, Failure) and not result.ends_transaction and self._renames_copy(text):
@@ -120,12 +123,26 @@ class ScriptTransaction:
         self._running = ""
         if isinstance(result, Failure):
             raise ScriptError(f"{result.message}; the statement is {_excerpt(text)}; {_remedy(text)}")
-        self.has_used_moment |= HOST.has_read_time or self._database.used_random
-        if self.has_used_moment and self._moment is None:
+        has_used_moment = HOST.has_read_time or self._database.used_random
+        if self._moment is not None:
+            self.has_used_moment |= has_used_moment
+        elif has_used_moment and not self._had_no_rows(text, changes_before):
             raise ScriptError(f"the statement {_excerpt(text)} {_NO_MOMENT}")
 
         if counters is not None:
             counters.after(text)
+
+    def _had_no_rows(self, statement: str, changes_before: int) -> bool:
+        """Whether a write has read only empty tables, and changed nothing. Then no time could have mattered.
+
+        SQLite computes a default such as CURRENT_TIMESTAMP before it looks for the first row to copy.
+        """
+        if main_verb(statement) not in ("insert", "replace", "update", "delete") or self._database.used_random:
+            return False
+        if self._database.counters.total_changes != changes_before:
+            return False
+        tables = [str(name) for (name,) in self.query(_TABLE_NAMES) if str(name).lower() in self._read]
+        return bool(tables) and not any(self.query(f"SELECT 1 FROM {quote(name)} LIMIT 1") for name in tables)
 
     def _renames_copy(self, statement: str) -> bool:
         return dropped_or_renamed(statement)[1].lower() in self._dropped
@@ -149,7 +166,9 @@ class ScriptTransaction:
 
         if action in _CHANGES_ROWS or (action == apsw.SQLITE_ALTER_TABLE and alters_keys(self._running)):
             self._changed.add(table)
-        if action == apsw.SQLITE_DROP_TABLE:
+        if action == apsw.SQLITE_READ:
+            self._read.add(table)
+        elif action == apsw.SQLITE_DROP_TABLE:
             self._dropped.add(table)
         elif action == apsw.SQLITE_DROP_INDEX:
             self._lost_an_index.add(table)

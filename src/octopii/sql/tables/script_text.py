@@ -52,7 +52,7 @@ class ScriptText(NamedTuple):
                     turns_keys_off |= not is_on
                 else:
                     flags = flags | {name} if is_on else flags - {name}
-            elif not _has_no_effect(normal):
+            elif not _has_no_effect(normal) and not _creates_internals(text):
                 statements.append(Statement(encode_flags(flags) + text))
         return cls(statements, frame, turns_keys_off)
 
@@ -60,9 +60,10 @@ class ScriptText(NamedTuple):
         """Return what is wrong with the script's own transaction; an empty text if nothing is."""
         if self.frame in _FRAMES:
             return ""
+        is_unfinished = self.frame in (["begin"], ["begin", "rollback"])
         return (
             f"it has {', '.join(self.frame).upper():.100}, but each script is one transaction: keep one BEGIN and one "
-            "COMMIT, or neither. If it is a dump, that is incomplete: make a new one"
+            f"COMMIT, or neither{'. If it is a dump, that is incomplete: make a new one' if is_unfinished else ''}"
         )
 
     def tables_of_dump(self) -> list[str]:
@@ -91,6 +92,12 @@ def _has_no_effect(normal: str) -> bool:
     if normal.partition(" = ")[0] == "pragma foreign_key_check":
         return True
     return control.tuning_result(normal) is not None
+
+
+def _creates_internals(text: str) -> bool:
+    """`.schema` of `sqlite3` lists tables that only SQLite may create, which it does when it needs them."""
+    verb, name = verb_and_target(text)
+    return verb == "create table" and name in ("sqlite_sequence", "sqlite_stat1", "sqlite_stat4")
 
 
 def drops_table(script: str) -> bool:

@@ -79,6 +79,7 @@ class BatchSender:
                     raise
                 self.record = replace(self.record, pending=None)
                 if count == 1:
+                    error.args = (f"{error}{_remedy(error)}",)
                     raise error_at(self._rows.place(self._cursor.next_line), error)  # noqa: B904  (it keeps the cause)
                 pace.on_refused(count)
                 continue
@@ -128,6 +129,12 @@ class BatchSender:
         # its reply may wait for a receipt. If these counted as work, distant members would get one row at a time.
         self._began += 3 * (time.monotonic() - began)
         return key_of(self.record.run, self.record.attempt)
+
+
+def _remedy(error: sqlite3.Error) -> str:
+    if error.sqlite_errorcode == apsw.SQLITE_CONSTRAINT_FOREIGNKEY:
+        return "; import its parent first, or run PRAGMA foreign_keys=OFF before .import if the parent comes later"
+    return "; correct or remove that row" if isinstance(error, sqlite3.IntegrityError) else ""
 
 
 def _is_refused(error: sqlite3.Error) -> bool:

@@ -42,6 +42,8 @@ class Source(NamedTuple):
     chunks: Iterator[Chunk]
     unit: str
     header_line: int = 0
+    counter: int = 0
+    """The highest number that AUTOINCREMENT has given to a row, which may have been deleted since."""
 
 
 class Position(msgspec.Struct, frozen=True):

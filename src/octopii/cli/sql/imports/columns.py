@@ -10,11 +10,14 @@ from typing import Final
 from octopii.sql import Connection
 from octopii.sql.dumps.steps import quote
 from octopii.sql.messages import Value
+from octopii.sql.tokens import tokens
 
 _DESCRIBE: Final = """
     SELECT owner.name, field.name, field.type, field.hidden
     FROM sqlite_schema AS owner, pragma_table_xinfo(owner.name) AS field
     WHERE owner.type = 'table' AND owner.name = ? COLLATE NOCASE AND field.hidden != 1 ORDER BY field.cid"""
+_DEFINITION: Final = "SELECT sql FROM sqlite_schema WHERE type = 'table' AND name = ?"
+_ADD_COUNTER: Final = "INSERT INTO sqlite_sequence SELECT ?1, 0 WHERE ?1 NOT IN (SELECT name FROM sqlite_sequence)"
 
 _INTEGER: Final = re.compile(r"[-+]?[0-9]+")
 _NUMBER: Final = re.compile(r"[-+]?(?:(?:[0-9]+(?:\.[0-9]*)?|\.[0-9]+)(?:e[-+]?[0-9]+)?|inf|infinity)", re.I | re.A)
@@ -124,6 +127,13 @@ class Table:
     def find(self, name: str) -> Column | None:
         """Return the column with a name in any letter case."""
         return self._by_name.get(name) or self._by_name.get(name.strip().casefold())
+
+    def raise_counter(self, db: Connection, counter: int) -> None:
+        """Let AUTOINCREMENT, if the table has it, give only numbers above `counter`."""
+        ((definition,),) = db.execute(_DEFINITION, (self.name,)).fetchall()
+        if "autoincrement" in map(str.lower, tokens(definition)):
+            db.execute(_ADD_COUNTER, (self.name,))
+            db.execute("UPDATE sqlite_sequence SET seq = ?2 WHERE name = ?1 AND seq < ?2", (self.name, counter))
 
     def lacks(self, name: str) -> str:
         """Return the message for an unknown column."""

@@ -40,7 +40,14 @@ def read_table(file: apsw.Connection, name: str, table: Table) -> Source:
 
     columns = [column for column in table.columns if column in names]
     rows = select_rows(file, [names[column] for column in columns], f"{quote(table.name)} NOT INDEXED")
-    return Source([column.name for column in columns], _chunks(rows), "row")
+    return Source([column.name for column in columns], _chunks(rows), "row", counter=_read_counter(file, table.name))
+
+
+def _read_counter(file: apsw.Connection, table: str) -> int:
+    if not file.table_exists("main", "sqlite_sequence"):
+        return 0
+    query = "SELECT ifnull(max(CAST(seq AS INTEGER)), 0) FROM sqlite_sequence WHERE name = ? COLLATE NOCASE"
+    return int(file.execute(query, (table,)).get)
 
 
 def _chunks(rows: Iterable[Row]) -> Iterator[Chunk]:
