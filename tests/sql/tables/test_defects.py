@@ -3,6 +3,7 @@
 import pytest
 
 from octopii import sql
+from octopii.sql.tables import rehearsal
 from octopii.sql.tables.rehearsal import Rehearsal
 from octopii.testing import migrate_state
 
@@ -27,6 +28,7 @@ RENAME_FIRST = (
     f"ALTER TABLE orders RENAME TO old; CREATE TABLE orders ({COLUMNS}); INSERT INTO orders SELECT * FROM old;"
 )
 RENAMED_SEAT = COLUMNS.replace("seat", "place")
+WITHOUT_SEAT = copy("id, show", "id, show")
 
 
 @pytest.fixture
@@ -58,6 +60,10 @@ LOSSES = {
     "other first column": (BY_SEAT, copy() + "CREATE INDEX other ON orders (show, seat)"),
     "other spelling": ('CREATE INDEX "By seat" ON ORDERS (Seat)', copy().replace("orders", "[Orders]")),
     "trigger of a view": (f"{SEATS}; {SELL}", f"DROP VIEW seats; {SEATS}"),
+    "text like a dropped column": ("CREATE UNIQUE INDEX one ON orders (id) WHERE show = 'seat'", WITHOUT_SEAT),
+    "table like a dropped column": (f"ALTER TABLE orders ADD orders; {ONE_SALE}", copy(kept="id, seat, show")),
+    "function like a dropped column": (f"ALTER TABLE orders ADD lower; {OPEN_SALE}", copy(kept="id, seat, show")),
+    "dropped column's name in another table": (AUDITED.replace("VALUES (new.seat)", "(seat) VALUES (1)"), WITHOUT_SEAT),
 }
 
 
@@ -71,6 +77,12 @@ def test_loss_is_found(scripts, defects):
 def test_further_script_with_the_advised_statement_accepts_a_loss(scripts, defects):
     (text,) = defects(*scripts)
     assert defects(*scripts, text.rpartition(" run ")[2]) == []
+
+
+def test_index_that_has_stayed_with_a_renamed_table_needs_another_name(defects):
+    (text,) = defects(BY_SEAT, RENAME_FIRST)
+    assert "create it again under another name" in text
+    assert defects(BY_SEAT, RENAME_FIRST, BY_SEAT.replace("by_seat", "other")) == []
 
 
 NO_LOSSES = {
@@ -87,7 +99,13 @@ NO_LOSSES = {
     "index under another name": (OPEN_SALE, copy() + OPEN_SALE.replace("open_sale", "other")),
     "trigger under another name": (AUDITED, copy() + AUDITED.replace("audited", "other")),
     "substitute dropped later": (BY_SEAT, copy() + BY_SEAT.replace("by_seat", "other"), "DROP INDEX other"),
-    "dropped column": (f"{ONE_SALE}; {OPEN_SALE}; {AUDITED}", copy("id, show", "id, show")),
+    "dropped column": (f"{ONE_SALE}; {OPEN_SALE}; {AUDITED}", WITHOUT_SEAT),
+    "dropped column in single quotes": ("CREATE INDEX by_seat ON orders ('seat')", WITHOUT_SEAT),
+    "dropped column that fires": ("CREATE TRIGGER t AFTER UPDATE OF seat ON orders BEGIN SELECT 1; END", WITHOUT_SEAT),
+    "dropped column that a trigger sets": (
+        "CREATE TRIGGER t AFTER INSERT ON orders BEGIN UPDATE orders SET seat = 1; END",
+        WITHOUT_SEAT,
+    ),
     "dropped column beside a new one": (ONE_SALE, copy("id, show, price", "id, show, 0")),
     "dropped table": (f"{ONE_SALE}; {AUDITED}", "DROP TABLE orders"),
     "renamed table": (f"{ONE_SALE}; {AUDITED}", "ALTER TABLE orders RENAME TO sales"),
@@ -129,6 +147,8 @@ NO_BREAKS = {
     "included functions": ("", "CREATE VIEW odd AS SELECT pow(id, 2) FROM orders WHERE seat REGEXP 'A'"),
     "trigger of a view": (SEATS, SELL),
     "generated column": ("ALTER TABLE orders ADD row AS (seat)", AUDITED.replace("INSERT ON", "UPDATE ON")),
+    "blob in a view": ("", "CREATE VIEW mark AS SELECT x'ff80'"),
+    "blob in a default": ("CREATE TABLE line (of REFERENCES orders, mark DEFAULT x'ff80')", "SELECT 1"),
     "search": ("CREATE VIRTUAL TABLE words USING fts5(seat)", AUDITED.replace("INTO audit", "INTO words")),
 }
 
@@ -151,3 +171,10 @@ def test_migration_in_a_test_warns():
     """It may be the test of a script that has run long ago, so it goes on."""
     with pytest.warns(RuntimeWarning, match="loses the index one_sale of orders"):
         migrate_state(shop(ORDERS + ONE_SALE, copy()), shop(ORDERS + ONE_SALE))
+
+
+def test_deploy_does_not_run_the_earlier_scripts_again(monkeypatch):
+    """A history of some hundred scripts takes seconds."""
+    old, new = shop(ORDERS), shop(ORDERS, BY_SEAT)
+    monkeypatch.setattr(rehearsal, "run_script", lambda *_: pytest.fail("the class has been checked before"))
+    migrate_state(new, old)

@@ -12,6 +12,8 @@ from typing import Any, Final, NamedTuple
 
 import apsw
 
+from octopii.sql.dumps.steps import quote
+from octopii.sql.tables.schema import script_name
 from octopii.sql.tokens import last_name, split_statements, tokens, unquote, words
 
 _TABLES: Final = "SELECT lower(name) FROM sqlite_schema WHERE type IN ('table', 'view')"
@@ -19,6 +21,7 @@ _NAMED: Final = """
     SELECT type, name, sql FROM sqlite_schema
     WHERE type IN ('index', 'trigger') AND tbl_name = ? COLLATE NOCASE AND sql IS NOT NULL
 """
+_FIND: Final = "SELECT 1 FROM sqlite_schema WHERE type = ? AND name = ? COLLATE NOCASE"
 _COLUMNS: Final = "SELECT lower(name), pk FROM pragma_table_xinfo(?)"
 _INDEXES: Final = 'SELECT name, "unique", partial, origin FROM pragma_index_list(?)'
 _KEY: Final = "SELECT lower(name), lower(coll) FROM pragma_index_xinfo(?) WHERE key"
@@ -53,6 +56,8 @@ class _Named(NamedTuple):
     name: str
     definition: list[str]
     """The tokens after its name, unquoted."""
+    column_names: set[str]
+    """Those of its words that may stand for a column of its table."""
 
 
 @dataclass(slots=True)
@@ -65,8 +70,15 @@ class _Table:
     """Also those of constraints."""
 
 
-class _Loss(NamedTuple):
-    script: str
+class Loss(NamedTuple):
+    """The number of a script, and a sentence that says what it loses, with the remedy."""
+
+    number: int
+    text: str
+
+
+class _Candidate(NamedTuple):
+    number: int
     table: str
     original: _Table
     lost: _Named
@@ -74,14 +86,15 @@ class _Loss(NamedTuple):
 
 
 class Losses:
-    """Follows the scripts that run on the file of `connection`."""
+    """Follows the scripts of the class `owner`, which run on the file of `connection`."""
 
-    def __init__(self, connection: apsw.Connection) -> None:
+    def __init__(self, connection: apsw.Connection, owner: str) -> None:
         self._connection = connection
-        self._open: list[_Loss] = []
+        self._owner = owner
+        self._open: list[_Candidate] = []
 
-    def before_script(self, name: str, script: str) -> None:
-        """Note what the script may lose. `name` is what messages call it."""
+    def before_script(self, number: int, script: str) -> None:
+        """Note what the script may lose."""
         script_words = {unquote(word).lower() for word in words(script)}
         if "drop" not in script_words and "rename" not in script_words:
             return
@@ -91,10 +104,12 @@ class Losses:
         for table in sorted(self._table_names()):
             if table.lower() in script_words:
                 original = self._read_table(table)
-                self._open += [_Loss(name, table, original, each, script_words) for each in original.named]
+                self._open += [_Candidate(number, table, original, each, script_words) for each in original.named]
 
     def after_script(self, script: str) -> None:
         """Forget what is still there, or is no longer needed."""
+        if not self._open:  # each query after a script has to parse the whole schema
+            return
         dropped = set(_dropped_by_name(script))
         tables = {name: self._read_table(name) for name in {loss.table for loss in self._open} & self._table_names()}
         self._open = [
@@ -104,15 +119,18 @@ class Losses:
             and (loss.table not in tables or _is_missed(loss, tables[loss.table]))  # a later script may create it
         ]
 
-    def describe(self) -> list[str]:
-        """Return a sentence with the remedy for each loss."""
+    def describe(self) -> list[Loss]:
+        """Return the losses of the tables that remain."""
         tables = self._table_names()
-        return [
-            f"{script} loses the {lost.kind} {lost.name} of {table}: let that script or a further one create it again, "
-            f"or, if it should go, run DROP {lost.kind.upper()} IF EXISTS {_as_written(lost.name)}"
-            for script, table, _, lost, _ in self._open
-            if table in tables
-        ]
+        return [Loss(each.number, self._describe(each)) for each in self._open if each.table in tables]
+
+    def _describe(self, loss: _Candidate) -> str:
+        kind, name = loss.lost.kind, loss.lost.name
+        how = " under another name, because a renamed table has kept it" if self._read(_FIND, kind, name) else ""
+        return (
+            f"{script_name(self._owner, loss.number)} loses the {kind} {name} of {loss.table}: let that script or a "
+            f"further one create it again{how}, or, if it should go, run DROP {kind.upper()} IF EXISTS {quote(name)}"
+        )
 
     def _table_names(self) -> set[str]:
         return {name for (name,) in self._read(_TABLES)}
@@ -121,7 +139,7 @@ class Losses:
         return self._connection.execute(sql, parameters).fetchall()
 
     def _read_table(self, table: str) -> _Table:
-        named = [_Named(kind, name, _definition(sql)) for kind, name, sql in self._read(_NAMED, table)]
+        named = [_parse(kind, name, sql, table) for kind, name, sql in self._read(_NAMED, table)]
         places: dict[str, int] = {}  # of each column in the primary key; 0 for the others
         with suppress(apsw.SQLError):  # a broken view has no columns
             places = dict(self._read(_COLUMNS, table))
@@ -137,7 +155,7 @@ class Losses:
         return _Table(set(places), named, indexes)
 
 
-def _is_missed(loss: _Loss, copy: _Table) -> bool:
+def _is_missed(loss: _Candidate, copy: _Table) -> bool:
     """Whether the table needs an index or a trigger that it had, and has nothing in its place."""
     original, lost = loss.original, loss.lost
     if any(each.kind == lost.kind and each.name.lower() == lost.name.lower() for each in copy.named):
@@ -146,7 +164,7 @@ def _is_missed(loss: _Loss, copy: _Table) -> bool:
     gone, new = original.columns - copy.columns, copy.columns - original.columns
     # A column that the script reads may live on under a new name, and then its index is still needed.
     renamed = {each for each in gone if new and not loss.script_words.isdisjoint((each.lower(), "*"))}
-    if any(each.lower() in lost.definition for each in gone - renamed):
+    if any(each.lower() in lost.column_names for each in gone - renamed):
         return False
 
     twins = [each.name for each in copy.named if each.definition == lost.definition]
@@ -158,10 +176,27 @@ def _is_missed(loss: _Loss, copy: _Table) -> bool:
     return not any(each.with_renamed(new).does_work_of(index.with_renamed(renamed)) for each in copy.indexes.values())
 
 
-def _definition(sql: str) -> list[str]:
+def _parse(kind: str, name: str, sql: str, table: str) -> _Named:
     """SQLite stores each as CREATE, perhaps UNIQUE, INDEX or TRIGGER, its name, and the rest as it was written."""
-    parts = [unquote(token).lower() for token in tokens(sql)]
-    return parts[4:] if parts[1] == "unique" else parts[3:]
+    parts = [token.lower() for token in tokens(sql)]
+    parts = parts[4:] if parts[1] == "unique" else parts[3:]
+    definition = [unquote(part) for part in parts]
+    return _Named(kind, name, definition, set(_column_names(kind, parts, table.lower())))
+
+
+def _column_names(kind: str, parts: list[str], table: str) -> Iterator[str]:
+    """Leave out texts, functions, and what can only be a column of another table. `parts` still have their quotes."""
+    names = [unquote(part) for part in parts]
+    table_at = parts.index("on") + 1
+    yield from names[:table_at]  # as in UPDATE OF seat
+    reads_own_table = kind == "index" or table in names[table_at + 1 :]
+    for at in range(table_at + 1, len(parts)):
+        is_of_row = names[at - 2 : at] in (["new", "."], ["old", "."])
+        is_term = kind == "index" and parts[at - 1] in ("(", ",") and "where" not in parts[:at]  # it may be in ''
+        is_text = parts[at].startswith("'") and not is_term
+        is_function = parts[at + 1 : at + 2] == ["("]
+        if is_of_row or (reads_own_table and not is_text and not is_function):
+            yield names[at]
 
 
 def _dropped_by_name(script: str) -> Iterator[tuple[str, str]]:
@@ -170,7 +205,3 @@ def _dropped_by_name(script: str) -> Iterator[tuple[str, str]]:
         verb, *rest = words(statement) or [""]
         if verb.lower() == "drop":
             yield rest[0].lower(), last_name(statement).lower()
-
-
-def _as_written(name: str) -> str:
-    return name if name.isidentifier() and name.upper() not in apsw.keywords else '"' + name.replace('"', '""') + '"'

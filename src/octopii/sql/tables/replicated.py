@@ -7,6 +7,7 @@ that there are two halves (`machines/split.py`). It reaches them through `ClassD
 
 import functools
 import inspect
+import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from threading import get_ident
@@ -365,13 +366,12 @@ def _check_tables(cls: type[ReplicatedWithTables], schema: tuple[str, ...]) -> R
     check_functions(functions, [library for base in cls.__mro__ for library in vars(base).get("sql_libraries", ())])
     # A new cluster would otherwise find a mistake only at its first statement, and could then take no snapshot.
     rehearsal = Rehearsal(cls.__name__, schema, functions)
-    empty = Tables(rehearsal)
     try:
-        with suppress(OSError):  # a host without a temporary directory can still run a node
-            empty.restore(memoryview(b""))
+        # A host without a temporary directory can still run a node.
+        with suppress(OSError), tempfile.TemporaryDirectory(prefix="octopii-") as directory:
+            rehearsal.run(directory)
     except ValueError as error:
         raise TypeError(str(error)) from None
-    empty.retire()
     return rehearsal
 
 
