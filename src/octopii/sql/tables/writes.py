@@ -1,4 +1,4 @@
-"""An open transaction whose statements come one by one, from a command or from a script."""
+"""An open transaction whose statements come one by one, from a command or from Octopii itself."""
 
 from typing import Final
 
@@ -12,9 +12,8 @@ class OpenWrites:
     Its owner commits or rolls back the database.
     """
 
-    def __init__(self, database: Database, time: float, seed: int, *, foreign_keys: bool = True) -> None:
+    def __init__(self, database: Database, time: float, seed: int) -> None:
         self._database = database
-        self._foreign_keys = foreign_keys
         self.time: Final = time
         self.seed: Final = seed
         self.statements: Final[list[Statement]] = []
@@ -27,7 +26,7 @@ class OpenWrites:
             time=self.time,
             seed=self.seed,
             counts_steps=counts_steps,
-            foreign_keys=self._foreign_keys,
+            foreign_keys=True,
             as_in_1_0=False,
             is_of_class=True,
         )
