@@ -200,6 +200,11 @@ def test_copy_of_no_rows_needs_no_clock_for_a_default(db):
     assert db.rows("SELECT * FROM new") == []
 
 
+def test_search_of_an_empty_index_needs_no_clock(db):
+    db.run(STAMPED + "CREATE INDEX by_a ON old (a); UPDATE old SET a = 1 WHERE a > date()", None)
+    assert db.rows("SELECT * FROM old") == []
+
+
 @pytest.mark.parametrize(
     "statements",
     [

@@ -46,7 +46,7 @@ class ScriptText(NamedTuple):
             normal = control.normalize(text) if word in control.CONTROL_WORDS else ""
             if control.TRANSACTION_CONTROL.fullmatch(normal):
                 frame.append(word)
-            elif (flag := control.FLAG.fullmatch(normal)) and flag[2]:
+            elif (flag := control.FLAG.fullmatch(normal)) and flag[2] not in (None, " = "):  # SQLite ignores ''
                 name, is_on = flag[1], bool(flag[3])
                 if name == "foreign_keys":
                     turns_keys_off |= not is_on
