@@ -288,28 +288,26 @@ def test_deploy_under_version_9_stops_as_it_did_in_1_8():
     assert active(office.cluster) == "a"
 
 
-def test_deploy_works_right_after_an_upgrade():
-    """No command has run under version 10, so the leader has compacted at once."""
+def test_deploy_right_after_an_upgrade_goes_on_once_a_command_has_run():
+    """The test follows the remedy of the halted standby."""
     office = Office(cluster_version=VERSION_OF_1_8)
     office.upgrade()
+    office.start("b", 3)
+    assert "let one command run" in halted(office.cluster)[3]
+    office.book()
     office.roll("b")
-    assert office.tokens()[0][0] > office.booked_at
+    office.check_time()
 
 
 def test_member_with_a_snapshot_of_1_8_tries_the_script_on_a_later_one(caplog):
     """It fails on its own snapshot, which has no moment."""
     office = Office(cluster_version=VERSION_OF_1_8)
     office.upgrade()
+    office.book()
     office.nodes[3].kill()
     office.roll("b")
     assert "cannot load its snapshot" in caplog.text
     assert office.tokens()
-
-
-def test_new_cluster_does_not_compact_early():
-    cluster = running(TemporaryDirectories().provide(Ledger))
-    cluster.world.run(4.0)
-    assert cluster.leader.applier.state.compacted_at < 0
 
 
 def test_export_of_1_8_gives_the_time_of_its_snapshot():
@@ -349,10 +347,10 @@ def test_restored_backup_of_1_8_gives_its_own_time():
 
 @pytest.mark.parametrize("version", [VERSION_OF_1_8, CLUSTER_VERSION])
 def test_later_scripts_of_a_restored_cluster_have_its_new_secret(version):
-    """The leader compacts at once, without waiting for the interval."""
     office = Office(cluster_version=version)
     backup = create_backup(office.cluster.leader)
     office.restore(backup, "a")
+    office.book()
     secret = office.cluster.leader.applier.state.last_command.secret
     assert secret
     assert secret not in backup

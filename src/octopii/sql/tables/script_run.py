@@ -32,7 +32,8 @@ _TABLE_NAMES: Final = "SELECT name FROM sqlite_schema WHERE type = 'table'"
 _NO_MOMENT: Final = (
     "reads the date or random numbers, perhaps through a default or a trigger, but a script has no clock and no random "
     "numbers on an empty database, where it meets only the rows that scripts insert: write a constant for those, leave "
-    "them out, or change them in a command. During an upgrade from 1.8, it has none either, so finish that first"
+    "them out, or change them in a command. During an upgrade from 1.8, it has none either, so finish that first, and "
+    "let one command run"
 )
 
 
