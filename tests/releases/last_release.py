@@ -101,6 +101,7 @@ MOVED_NAMES = (
         }.items()
         for name in names.split()
     ),
+    *((f"tests/sql/test_{name}.py", "checkpoints.IS_SUPPORTED", "True") for name in ("checkpoints", "free_pages")),
     ("tests/django/test_project.py", "sql.state_machine.DJANGO", "sql.database_file.DJANGO"),
     (
         "tests/sql/test_flags.py",
