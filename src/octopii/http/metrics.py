@@ -32,7 +32,8 @@ class SingleValue(msgspec.Struct, frozen=True):
     name: str
     kind: Literal["counter", "gauge"]
     help: str
-    value: Callable[[Status], float]
+    value: Callable[[Status], float | None]
+    """Returns None if the number is unknown, so that the metric has no sample."""
 
 
 def _pending(name: str) -> Callable[[Status], float]:
@@ -71,6 +72,7 @@ METRICS: tuple[SingleValue, ...] = (
     SingleValue("log_bytes", "gauge", "Bytes of these entries", lambda status: status["log_bytes"]),
     SingleValue("snapshot_bytes", "gauge", "Size of the newest snapshot", lambda status: status["snapshot"]["bytes"]),
     SingleValue("snapshot_index", "gauge", "Log entry of that snapshot", lambda status: status["snapshot"]["index"]),
+    SingleValue("disk_used_bytes", "gauge", "Bytes that the node's files take", lambda status: status["disk"]["used"]),
     SingleValue("disk_free_bytes", "gauge", "Free bytes on the node's volume", lambda status: status["disk"]["free"]),
     SingleValue("sessions", "gauge", "Open sessions of clients in the cluster", lambda status: status["sessions"]),
     SingleValue("store_keys", "gauge", "Keys of the built-in store", lambda status: status["store"]["keys"]),
@@ -120,7 +122,7 @@ def metric_families(status: Status, jobs: JobReport | None, methods: Sequence[Me
     yield cluster
     for one in METRICS:
         kind = CounterMetricFamily if one.kind == "counter" else GaugeMetricFamily
-        yield kind(PREFIX + one.name, one.help, value=float(one.value(status)))
+        yield kind(PREFIX + one.name, one.help, value=one.value(status))
     for name, (text, calls) in _OUTCOMES.items():
         yield _by_label(CounterMetricFamily(PREFIX + name, text, labels=["outcome"]), statistics[calls])
     yield _by_label(

@@ -10,6 +10,7 @@ from octopii.replica.core.local_node import LocalNode
 from octopii.replica.deploy.group import DeployGroup
 from octopii.replica.health.monitor import HealthMonitor
 from octopii.replica.integrity.group import IntegrityGroup
+from octopii.replica.status.readiness import Readiness
 from octopii.wire.entries import ReplicatedTime
 from octopii.wire.peer_messages import MemberStatus
 
@@ -27,6 +28,7 @@ class StatusExchange(msgspec.Struct):
     integrity: IntegrityGroup
     deploy: DeployGroup
     health: HealthMonitor
+    readiness: Readiness
     next_message: float = 0.0
     log_ends: dict[int, int] = {}
     """The last log entry of each other member, as it has last reported it."""
@@ -90,4 +92,5 @@ class StatusExchange(msgspec.Struct):
             given_up_index=self.integrity.contradictions.given_up_index if failure is None else 0,
             waits_ms=self.health.reported,
             diagnosis=self.node.availability.diagnosis,
+            readiness=self.readiness.own,
         )

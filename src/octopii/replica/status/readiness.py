@@ -9,6 +9,7 @@ So is a node in a snapshot that all voters take at the same time, until calls wo
 from octopii.replica.apply.work import SnapshotWork
 from octopii.replica.calls.shortage import Shortage
 from octopii.replica.cluster.catch_up import CatchUp
+from octopii.replica.cluster.measurements import PeerMeasurements
 from octopii.replica.core.apply_pipeline import ApplyPipeline
 from octopii.replica.core.availability import describe_slowness
 from octopii.replica.core.local_node import LocalNode
@@ -16,7 +17,7 @@ from octopii.replica.core.peer_health import PeerHealthTable
 from octopii.replica.core.writer import ReadyWriter
 from octopii.replica.deploy.group import DeployGroup
 from octopii.replica.status.warnings import stall_warning
-from octopii.wire.peer_messages import MemberStatus, Resource
+from octopii.wire.peer_messages import MemberReadiness, MemberStatus, Resource
 
 MAX_LAG_ELECTIONS = 4
 """Election timeouts by which a ready node may apply entries later than its leader. A burst of writes takes less."""
@@ -83,6 +84,27 @@ class Readiness:
         return [reason for reason in missing if reason]
 
     @property
+    def own(self) -> MemberReadiness:
+        """What this node tells the other members."""
+        if not self.missing():
+            return MemberReadiness.READY
+        availability = self._node.availability
+        is_applying = availability.failure is None and availability.standby is None
+        if is_applying and self._is_behind(lags=self._lags):
+            return MemberReadiness.CATCHING_UP
+        return MemberReadiness.NOT_READY
+
+    def of_member(self, member: int, measured: PeerMeasurements) -> MemberReadiness | None:
+        """The readiness of any member; None if it does not tell."""
+        node = self._node
+        if member == node.config.node_id:
+            return self.own
+        # What a member has said before it fell silent, or before its connection was opened, may no longer be true.
+        if node.clock.now - measured.heard_at > node.config.election_timeout:
+            return MemberReadiness.NOT_READY
+        return self._health.readiness(member)
+
+    @property
     def _shares_snapshot(self) -> bool:
         """Whether calls wait for a long snapshot, but not too long yet, and would wait at each other voter too."""
         stall = self._node.availability.stall
@@ -130,6 +152,9 @@ class Readiness:
             return "its code has changed, and its state is not confirmed yet"
         if self._deploy.naming.is_awaited and self._catch_up.is_done:
             return "its cluster has not named its program yet"
-        if not self._catch_up.is_done or (lags and not self._node.leadership.is_leader):
+        if self._is_behind(lags=lags):
             return f"it has not caught up with the leader; it has applied entry {self._pipeline.applied_index}"
         return ""
+
+    def _is_behind(self, *, lags: bool) -> bool:
+        return not self._catch_up.is_done or (lags and not self._node.leadership.is_leader)
