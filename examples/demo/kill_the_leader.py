@@ -179,8 +179,8 @@ class Demo:
         """Say what to try, and start each node again that somebody has killed, until cancelled."""
         addresses = ",".join(self._cluster.addresses)
         self._say("The cluster runs until Ctrl-C. Look at it, or harm it:", "bold")
-        for page in self._cluster.status_pages[:1]:
-            self._say(f"        {page}")
+        for node_id, page in enumerate(self._cluster.status_pages, 1):
+            self._say(f"        {page}    # the page of node {node_id}")
         command = "octopii" if shutil.which("octopii") else sys.argv[0]
         self._say(f"        {command} status --watch --cluster {addresses}")
         self._say(f"        kill -9 {self._leader_process()}")

@@ -1,6 +1,7 @@
 """The demo works, would report a loss, and leaves nothing behind."""
 
 import asyncio
+import json
 import os
 import re
 import signal
@@ -124,15 +125,16 @@ def test_ctrl_c_cleans_up(tmp_path: Path, number: signal.Signals) -> None:
 
 @pytest.mark.integration
 def test_a_cluster_that_is_kept_running_has_a_status_page(tmp_path: Path) -> None:
-    """`--keep-running` names the status page and the leader's process. When that is killed, the node starts again."""
+    """`--keep-running` names each node's page and the leader's process. When that is killed, the node starts again."""
     require_linux("/proc")
     demo = start(tmp_path, "--keep-running")
     assert demo.stdout is not None
     try:
         lines = echoed(demo.stdout)
-        page = next(match[0] for line in lines if (match := re.search(r"http://127\.0\.0\.1:\d+/", line)))
-        with urllib.request.urlopen(page, timeout=TIMEOUT_SECONDS) as response:
-            assert response.status == 200
+        for node_id in (1, 2, 3):
+            page = next(match[1] for line in lines if (match := re.search(rf"(http://\S+/) .* node {node_id}", line)))
+            with urllib.request.urlopen(f"{page}v1/status", timeout=TIMEOUT_SECONDS) as response:
+                assert json.load(response)["id"] == node_id
         process = next(match[1] for line in lines if (match := re.search(r"kill -9 (\d+) ", line)))
         os.kill(int(process), signal.SIGKILL)
         assert any("was killed. It starts again" in line for line in lines)

@@ -1,6 +1,7 @@
 """The JSON routes behind the views of the status page."""
 
 import asyncio
+import contextlib
 import json
 import re
 import socket
@@ -14,12 +15,14 @@ from starlette.applications import Starlette
 import octopii.http
 from octopii import BlockingWorker, JobFailed, NoLeader, task
 from octopii.cli.http import http_server
+from octopii.client.api import browsing
 from octopii.client.api.jobs import Job
 from octopii.http import HttpServer, admission
 from octopii.http.view_messages import PAGE_ITEMS
 from octopii.http.views import VIEWS
 from octopii.jobs import queries
 from octopii.jobs.messages import MAX_LISTED_JOBS
+from octopii.store import store
 from octopii.store.messages import MAX_LISTED_LOCKS, MAX_LISTED_PER_LOCK
 from octopii.wire.access import ClientRole
 from tests.http.asgi_servers import serving
@@ -260,3 +263,22 @@ def test_job_that_is_too_deep_to_decode_gets_a_reason(node, url, monkeypatch):
     answer = problem(get(url, f"job/{job.id}"))
     assert (answer["status"], "nested too deeply" in answer["detail"]) == (422, True)
     assert [each["id"] for each in get(url, "jobs").json["jobs"]] == [job.id]
+
+
+@pytest.mark.parametrize("prefix", ["a", "a/1", "b", "b/0", "c", "\0"])
+def test_pages_of_locks_have_exactly_the_names_with_a_prefix(node, url, monkeypatch, prefix):
+    """A page may end within a kind, or with it."""
+    for module in (store, browsing):
+        monkeypatch.setattr(module, "MAX_LISTED_LOCKS", 3)
+    locks = ["a", "a/1", "a/2", "a/3", "b/0", "b/1"]
+    semaphores = ["a/1", "b/0", "b/1", "b/2", "b/3"]
+    with contextlib.ExitStack() as held:
+        for each in [*map(node.lock, locks), *(node.semaphore(name, limit=2) for name in semaphores)]:
+            held.enter_context(each)
+        pages = [get(url, "locks", prefix=prefix).json]
+        while pages[-1]["next"]:
+            pages.append(get(url, "locks", prefix=prefix, start=pages[-1]["next"]).json)
+    everything = [("lock", name) for name in locks] + [("semaphore", name) for name in semaphores]
+    found = [(lock["kind"], lock["name"]) for page in pages for lock in page["locks"]]
+    assert found == [(kind, name) for kind, name in everything if name.startswith(prefix)]
+    assert max(len(page["locks"]) for page in pages) <= 3

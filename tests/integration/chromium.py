@@ -9,6 +9,7 @@ from tests.integration.software import require
 
 sync_api = pytest.importorskip("playwright.sync_api", reason="playwright is missing: run make integration")
 
+LAPTOP = {"width": 1280, "height": 800}
 PHONE = {"width": 390, "height": 844}
 
 

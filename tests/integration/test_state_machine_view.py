@@ -2,12 +2,13 @@
 
 import contextlib
 import json
+import re
 
 import pytest
 from starlette.applications import Starlette
 
 import octopii.http
-from octopii import CommandError, OctopiiError, command
+from octopii import BlockingClient, CommandError, OctopiiError, command
 from octopii.sql import SqliteStateMachine
 from tests.http.asgi_servers import mounted, serving
 from tests.integration.chromium import PHONE, browser, page, sync_api  # noqa: F401  (fixtures)
@@ -203,3 +204,20 @@ def test_view_shows_nothing_to_those_who_may_not_query(octopii_cluster, page):
         page.goto(f"{url}in/#/state")
         expect(page.locator("#view .denied")).to_contain_text("Calls are off")
         expect(page.locator(".part, #query")).to_have_count(0)
+
+
+def test_a_follower_says_where_queries_are_counted(octopii_cluster, page):
+    """The page that it names has them."""
+    cluster = octopii_cluster(Auction)
+    leader = cluster.leader
+    follower = next(node for node in cluster.nodes.values() if node.id != leader.id)
+    with BlockingClient(follower.address) as client:
+        for _ in range(20):
+            with pytest.raises(CommandError):
+                client.call(Auction.search, "vase")
+    with mounted(follower) as first, mounted(leader) as second:
+        page.goto(f"{first}#/state")
+        expect(page.locator("#view")).to_contain_text(f"the page of node {leader.id} has them")
+        page.goto(f"{second}#/state")
+        expect(cells(page, "search").nth(2)).to_have_text(re.compile("^[12].$"))
+        expect(page.locator("#view")).not_to_contain_text("the page of node")

@@ -1,5 +1,6 @@
 """The status page in a browser, with a cluster of processes."""
 
+import contextlib
 import re
 import signal
 from pathlib import Path
@@ -7,12 +8,14 @@ from typing import Any
 
 import pytest
 
-from octopii import BlockingClient, BlockingWorker, JobFailed, task
+from octopii import BlockingClient, BlockingWorker, JobFailed, sql, task
+from octopii.cli.status import format_size
 from octopii.http import HttpServer
-from tests.integration.chromium import PHONE, browser, sync_api
-from tests.integration.till import Till
+from tests.integration.chromium import LAPTOP, PHONE, browser, sync_api
+from tests.integration.till import SqlTill, Till
 from tests.integration.tills import open_tills
 from tests.support.processes import Server, Servers, running_cluster
+from tests.support.waiting import wait_long
 
 __all__ = ["browser"]  # a fixture
 
@@ -21,6 +24,8 @@ pytestmark = pytest.mark.integration
 
 KILL_SECONDS = 2.0
 """Within this time, the page shows that the leader was killed."""
+
+MEBIBYTES = "WITH RECURSIVE each(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM each WHERE n < 24)"
 
 
 def send_signal(server: Server, number: int) -> None:
@@ -193,7 +198,11 @@ def test_the_page_of_another_node_names_a_sick_or_halted_member(browser: Any, tm
 
 @pytest.mark.parametrize(
     ("used", "limit", "expected"),
-    [(370_000_000, 2_000_000_000, "370 MB of 2.0 GB"), (370_000_000, None, "370 MB"), (None, 2_000_000_000, "unknown")],
+    [
+        (370_000_000, 2_000_000_000, "353 MiB of 1.9 GiB"),
+        (370_000_000, None, "353 MiB"),
+        (None, 2_000_000_000, "unknown"),
+    ],
 )
 def test_the_overview_shows_the_memory_and_its_limit(browser: Any, octopii_cluster, used, limit, expected) -> None:
     """A node measures its memory only on Linux, and may know no limit."""
@@ -209,3 +218,26 @@ def test_the_overview_shows_the_memory_and_its_limit(browser: Any, octopii_clust
         page.goto(server.url)
         sync_api.expect(page.locator('#details [data-key="Memory"] dd')).to_have_text(expected, timeout=20_000)
         page.unroute_all(behavior="ignoreErrors")
+
+
+def test_memory_and_disk_are_on_the_first_screen(browser: Any, octopii_cluster) -> None:
+    """They are there with five members too."""
+    with HttpServer(octopii_cluster(Till, nodes=5).leader) as server, browser.new_page(viewport=LAPTOP) as page:
+        page.goto(server.url)
+        sync_api.expect(page.locator(".member")).to_have_count(5, timeout=20_000)
+        for name in ("Memory", "Disk used", "Disk free"):
+            sync_api.expect(page.locator(f'#details [data-key="{name}"] dd')).to_be_in_viewport(ratio=1)
+
+
+def test_the_disk_in_use_includes_the_tables(browser: Any, octopii_cluster) -> None:
+    """The log has only the short statement that has filled them."""
+    cluster = octopii_cluster(SqlTill, nodes=1)
+    with HttpServer(cluster.leader) as server, browser.new_page() as page:
+        page.goto(server.url)
+        used = page.locator('#details [data-key="Disk used"] dd')
+        sync_api.expect(used).to_contain_text("iB", timeout=20_000)
+        before = cluster.leader.status["disk"]["used"]
+        with contextlib.closing(sql.connect(cluster.leader.address, autocommit=True)) as connection:
+            connection.executescript(f"CREATE TABLE receipts AS {MEBIBYTES} SELECT zeroblob(1 << 20) FROM each")
+        wait_long(lambda: cluster.leader.status["disk"]["used"] > before + (20 << 20))
+        wait_long(lambda: used.text_content() == format_size(cluster.leader.status["disk"]["used"]))

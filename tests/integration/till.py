@@ -1,6 +1,7 @@
 """State machines that read a price from the environment, so that the same code can compute different results."""
 
 import os
+import time
 
 from octopii import TypedStateMachine, command, query, sql
 
@@ -24,6 +25,12 @@ class Till(TypedStateMachine, transactional=False):
     @query
     def listed(self) -> list[int]:
         return list(self.sales)
+
+
+class SlowTill(Till, transactional=False):
+    @command
+    def count_cash(self) -> None:
+        time.sleep(0.4)
 
 
 class SqlTill(sql.SqliteStateMachine):

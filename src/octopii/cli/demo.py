@@ -31,7 +31,7 @@ def demo(
     ] = None,
     keep_running: Annotated[
         bool,
-        typer.Option("--keep-running", help="Leave the cluster running with its status page until Ctrl-C."),
+        typer.Option("--keep-running", help="Leave the cluster running with its status pages until Ctrl-C."),
     ] = False,
 ) -> None:
     """Watch a cluster survive `kill -9` of its leader.
@@ -54,7 +54,7 @@ def demo(
     if not passed:
         raise typer.Exit(EXIT_FAILED)
     command = "octopii" if shutil.which("octopii") else sys.argv[0]
-    console.print(f"\nTo leave such a cluster running, with its status page: {command} demo --keep-running")
+    console.print(f"\nTo leave such a cluster running, with its status pages: {command} demo --keep-running")
 
 
 def wal_demo(

@@ -47,15 +47,15 @@ class WorkerListOptions(CallOptions, frozen=True, kw_only=True, forbid_unknown_f
 
 
 class LockListOptions(CallOptions, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """`start` is the `next` of the previous page."""
+    """What the names have to begin with. `start` is the `next` of the previous page."""
 
     start: str = ""
+    prefix: str = ""
 
 
 class KeyListOptions(LockListOptions, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Which keys to list, and how many characters of each value."""
 
-    prefix: str = ""
     limit: Limit = PAGE_ITEMS
     preview: Annotated[int, Meta(ge=0, le=MAX_PREVIEW_CHARACTERS)] = 200
 
@@ -161,7 +161,10 @@ class Lock(Struct, frozen=True):
 
 
 class LockList(Struct, frozen=True):
-    """Locks, sorted by kind and name. `next` is the `start` of the next page, or empty. `count` is for all pages."""
+    """Locks, sorted by kind and name. `next` is the `start` of the next page, or empty.
+
+    `count` is the number of all that are in use, whatever their name.
+    """
 
     locks: list[Lock]
     next: str

@@ -2,6 +2,13 @@
 
 const SPAN_SECONDS = 60, WINDOW = 10, SVG = "http://www.w3.org/2000/svg";
 
+// Whether two samples can be subtracted. Counters begin again at a restart, and a proxy may choose another node.
+function continues(from, to) {
+  const counters = ({statistics}) => [statistics.applied_commands, ...Object.values(statistics.seconds).flatMap(each => each.counts)];
+  const before = counters(from);
+  return from.id === to.id && counters(to).every((value, at) => value >= before[at]);
+}
+
 // A quantile of what a histogram has counted between two samples; null if nothing.
 function quantile(from, to, stage, part) {
   const bounds = to.statistics.seconds_bounds, after = to.statistics.seconds[stage].counts;

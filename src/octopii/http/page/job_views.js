@@ -44,7 +44,9 @@ const jobsView = {
   command: ({state, queue, task}) => commandLine("job list", {state, queue, task}),
   head: (parameters, found) => [
     heading("Jobs", listButtons(parameters, found)),
-    filterForm("jobs", {queue: ["Queue", queueNames()], task: ["Task", [...new Set(found?.jobs.map(job => job.task))]]}, parameters, {state: parameters.state}),
+    keyed("forms", element("div", "forms", "",
+      filterForm("jobs", {queue: ["Queue", queueNames()], task: ["Task", [...new Set(found?.jobs.map(job => job.task))]]}, parameters, {state: parameters.state}),
+      filterForm("job", {id: ["Job id", []]}, {}, {}, "Find"))),
     ...isPaused(parameters.queue, found) ? [keyed("paused", alertBox("This queue is paused.", "None of its jobs starts until you resume it."))] : [],
     stateTabs(parameters, found?.counts),
   ],
@@ -89,11 +91,11 @@ function whyWaiting(job) {
 const jobView = {
   tab: "jobs",
   title: ({id = ""}) => `Job ${oneLine(id)}`,
-  command: ({id = ""}) => commandLine("job show", {}, id),
+  command: ({id = ""}) => commandLine("job show", {}, id.trim()),
   head: (parameters, job) => [heading(jobView.title(parameters), job ? jobButtons(job) : [])],
   async load({id = ""}, read) {
-    if (!/^\d+$/.test(id)) throw new Error("The id of a job is a whole number.");
-    return read(`v1/job/${id}`);
+    if (!/^\d+$/.test(id.trim())) throw new Error("The id of a job is a whole number.");
+    return read(`v1/job/${id.trim()}`);
   },
   body: (_, job) => [
     ...whyWaiting(job), ...job.state === "failed" ? [keyed("error", alertBox("This job has failed.", manyLines(job.error), "warning bad"))] : [],
@@ -111,14 +113,18 @@ const workerRow = (worker, at) => [
   cell(shortList(worker.jobs.map(id => link(String(id), "job", {id})), worker.job_count)),
 ];
 
+function whyNoWorkers({queue}, found) {
+  if (found.count) return "There are no further workers.";
+  return queue ? `No worker serves the queue ${oneLine(queue)}.` : "There are no workers. Start one with octopii worker.";
+}
+
 const workersView = {
   title: () => "Workers",
   command: ({queue}) => commandLine("job workers", {queue}),
   head: parameters => [heading("Workers"), filterForm("workers", {queue: ["Queue", queueNames()]}, parameters)],
   load: ({queue, after}, read) => read("v1/workers", {queue, after}),
   body: (parameters, found) => [
-    listCard(["Worker", "Queues", "Tasks", "Running jobs"], found.workers.map(workerRow), "lists",
-      found.count ? "There are no further workers." : "There are no workers. Start one with octopii worker."),
+    listCard(["Worker", "Queues", "Tasks", "Running jobs"], found.workers.map(workerRow), "lists", whyNoWorkers(parameters, found)),
     pager("workers", parameters, "after", found.next, ["First", "Next"], found.count && plural(found.count, "worker", "workers")),
   ],
 };

@@ -8,6 +8,7 @@
 
 const VIEWS = new Map(Object.entries({state: stateMachineView, jobs: jobsView, job: jobView, workers: workersView, locks: locksView, keys: keysView, key: keyView}));
 const REFRESH_MILLISECONDS = 2000; // for each request that the view takes, so that a long search adds no more load
+const OVERDUE_MILLISECONDS = 3000; // without a majority, a node takes its whole timeout to answer
 let shown = {}, latestLoad, refreshTimer;
 
 function showView(found, error, waitText = "Loading…") {
@@ -26,12 +27,14 @@ async function refreshView() {
   async function read(path, given = {}) {
     if (load !== latestLoad) throw new Error("Another view is shown.");
     if (load.requests++ && !shown.isLoaded) showView(undefined, undefined, "Searching…");
-    return request(path + queryText(given));
+    const warning = setTimeout(() => { if (load === latestLoad) $("overdue").hidden = false; }, OVERDUE_MILLISECONDS);
+    return request(path + queryText(given)).finally(() => clearTimeout(warning));
   }
   const [found, error] = await view.load(parameters, read).then(found => [found], error => [undefined, error]);
   if (error?.isDenied) await firstStatus; // which has the addresses for the command
   if (load !== latestLoad) return;
   shown.isLoaded = true;
+  $("overdue").hidden = true;
   showView(found, error);
   if (!error?.isDenied) refreshLater(REFRESH_MILLISECONDS * Math.max(1, load.requests));
 }
@@ -58,6 +61,7 @@ function navigate(event) {
   notify("");
   $("overview").hidden = Boolean(view);
   $("view").hidden = !view;
+  $("overdue").hidden = true;
   for (const tab of document.querySelectorAll("header nav a")) {
     tab.ariaCurrent = tab.hash === `#/${view ? view.tab ?? name : ""}` ? "page" : null;
   }
@@ -65,7 +69,7 @@ function navigate(event) {
   if (view) {
     document.title = `${view.title(shown.parameters)} · Octopii`;
     showView();
-    $("view").querySelector("form")?.reset();
+    for (const form of $("view").querySelectorAll("[role=search]")) form.reset();
     if (event) keepFocusInView();
   } else if (samples.length || failure) showOverview();
   refreshView();

@@ -1,20 +1,28 @@
 // The overview: what `v1/status` and `v1/jobs/status` say, which anyone may read.
 
 const INTERVAL = 1000, STATUS_SECONDS = 2, LATE_SAMPLES = 3, OLD_JOBS_SECONDS = 5, NAMED_TASKS = 3, OTHER_QUEUES = "(others)";
+const HOLD_BACK = "Do not restart another node yet.";
 let samples = [], heardAt = 0, failure = "", jobs; // `jobs` is null if the node has not reported them
 
 // --- the cluster ------------------------------------------------------------------------------------------------
 
 function members(status) {
-  const end = samples[Math.max(0, samples.length - 1 - LATE_SAMPLES)].last_index;
+  // Under load, every member lacks the newest entries. So it is late only if it lacks some of an earlier sample.
+  const end = samples.length > 1 ? samples[Math.max(0, samples.length - 1 - LATE_SAMPLES)].last_index : 0;
+  const newest = Math.max(...Object.values(status.members).map(member => member.applied_index));
   return Object.entries(status.members).map(([id, member]) => {
     const lag = member.lag ?? 0, away = !member.connected;
     const late = !away && lag > 0 && status.last_index - lag < end;
     const halted = !away && Boolean(member.halted_at), sick = member.fitness === "sick";
-    return {id: Number(id), ...member, lag, away, late, halted, sick, leads: Number(id) === status.leader && !away, standsBy: standsBy(status, member)};
+    return {
+      id: Number(id), ...member, lag, away, late, halted, sick, leads: Number(id) === status.leader && !away, standsBy: standsBy(status, member),
+      catchesUp: member.readiness === "catching_up", unready: member.readiness === "not_ready", unapplied: newest - member.applied_index,
+    };
   });
 }
 
+const listing = new Intl.ListFormat("en-GB");
+const subject = (list, one, many) => list.length > 1 ? `Nodes ${listing.format(list.map(member => String(member.id)))} ${many}` : `Node ${list[0].id} ${one}`;
 const waitsFor = member => `waits for its ${member.waits_for.replace("_", " ")}`;
 
 const standsBy = (status, member) => Boolean(status.deploy.active_program && member.program && member.program !== status.deploy.active_program);
@@ -23,10 +31,11 @@ const standsBy = (status, member) => Boolean(status.deploy.active_program && mem
 function describeRollout(status, all) {
   const {state, active_program: active, held_for: next} = status.deploy, others = all.filter(member => standsBy(status, member));
   if (!others.length) return null;
-  if (state === "waiting") return ["The deploy waits", `No member with the active program ${active} answers.`];
+  const running = all.filter(member => member.program === active).length, unready = all.filter(member => member.unready || member.catchesUp);
+  if (state === "waiting" || !running) return ["The deploy waits", `No member with the active program ${active} answers.`];
   if (next && next !== active) return ["Switching the program", `Commands wait while ${next} loads the state.`];
-  const running = all.filter(member => member.program === active).length;
-  return ["A deploy is in progress", `The active program ${active} runs on ${running} of ${all.length} nodes. Standbys pass their calls on.`];
+  const rest = unready.length ? `${subject(unready, "is", "are")} not ready. ${HOLD_BACK}` : "Standbys pass their calls on.";
+  return ["A deploy is in progress", `The active program ${active} runs on ${running} of ${all.length} nodes. ${rest}`];
 }
 
 // The value of --cluster, so that a copied command reaches this cluster and no other.
@@ -36,24 +45,27 @@ function describe(status, all) {
   const leader = all.find(member => member.leads), away = all.filter(member => member.away);
   const late = all.filter(member => member.late), voters = all.filter(member => member.role === "voter");
   const reached = voters.filter(member => !member.away).length;
-  const names = list => list.map(member => member.id).join(" and ");
   if (status.refused) return ["This node was refused", status.refused];
   if (status.cluster_halted) return ["The cluster has halted", "No member applies commands."];
   if (!all.length) return ["No cluster yet", "This node waits for the other initial members."];
   if (2 * reached <= voters.length)
     return ["No majority", `Only ${reached} of ${voters.length} voters can be reached. Start the others to continue.`];
-  if (!leader) return ["Electing a leader", away.length ? `Node ${names(away)} does not respond.` : "This takes about a second."];
+  if (!leader) return ["Electing a leader", away.length ? `${subject(away, "does", "do")} not respond.` : "This takes about a second."];
   const leads = `Node ${leader.id} leads.`, rollout = describeRollout(status, all);
   if (rollout && !status.failure) return rollout;
   if (away.length)
-    return [`Node ${names(away)} ${away.length > 1 ? "do" : "does"} not respond`, `${leads} The cluster continues with ${reached} of ${voters.length} voters.`];
+    return [`${subject(away, "does", "do")} not respond`, `${leads} The cluster continues with ${reached} of ${voters.length} voters.`];
   const halted = all.filter(member => member.halted), sick = all.filter(member => member.sick);
-  if (halted.length > 1) return [`Node ${names(halted)} have halted`, "They do not apply commands. octopii status says why."];
-  if (halted.length) return [`Node ${names(halted)} has halted`, "It does not apply commands. The other nodes continue."];
+  if (halted.length)
+    return [`${subject(halted, "has", "have")} halted`, halted.length > 1 ? "They do not apply commands. octopii status says why." : "It does not apply commands. The other nodes continue."];
   if (sick.length)
-    return [`Node ${names(sick)} ${sick.length > 1 ? "are" : "is"} sick`, [leads, ...sick.map(member => `Node ${member.id} ${waitsFor(member)}.`)].join(" ")];
-  if (late.length) return [`Node ${names(late)} ${late.length > 1 ? "are" : "is"} behind`, `${leads} The cluster works; catching up takes a moment.`];
+    return [`${subject(sick, "is", "are")} sick`, [leads, ...sick.map(member => `Node ${member.id} ${waitsFor(member)}.`)].join(" ")];
   if (status.failure) return [`Node ${status.id} has halted`, "It does not apply commands. The other nodes continue."];
+  const catchingUp = all.filter(member => member.catchesUp), unready = all.filter(member => member.unready);
+  if (catchingUp.length) return [`${subject(catchingUp, "is", "are")} catching up`, `${leads} ${HOLD_BACK}`];
+  if (late.length) return [`${subject(late, "is", "are")} behind`, `${leads} ${HOLD_BACK}`];
+  const reason = status.not_ready.length ? `Node ${status.id} says: ${oneLine(status.not_ready[0])}.` : "The reason is on the page of that node.";
+  if (unready.length) return [`${subject(unready, "is", "are")} not ready`, `${leads} ${reason} ${HOLD_BACK}`];
   if (Object.keys(status.warnings).length) return [`Node ${status.id} needs attention`, leads];
   return [["The node is running", "Both nodes are in sync"][all.length - 1] ?? `All ${all.length} nodes are in sync`, leads];
 }
@@ -65,20 +77,31 @@ function warning([key, text]) {
   return alertBox(sentence(oneLine(title)), sentence(manyLines(rest)), bad ? "warning bad" : "warning");
 }
 
+// What keeps a member from being in sync; empty if nothing does, or if nothing is known.
+function describeTrouble(member) {
+  const behind = `${plural(member.lag, "entry", "entries")} behind`;
+  if (member.away) return member.lag ? behind : "";
+  if (member.halted) return "halted";
+  if (member.sick) return "sick";
+  if (member.catchesUp) return "catching up";
+  if (member.late) return behind;
+  return member.unready ? "not ready" : "";
+}
+
 function row(member) {
   const place = [member.address];
   if (!member.away && member.round_trip_seconds) place.push(`${duration(member.round_trip_seconds).join(" ")} away`);
   if (member.standsBy) place.push(member.program);
   if (member.waits_for) place.push(waitsFor(member));
-  const trouble = member.halted ? "halted" : member.sick ? "sick" : "";
   const sent = member.snapshot_transfer;
   if (sent) place.push(`receives a snapshot, ${Math.floor(100 * Math.max(0, sent.confirmed_bytes) / Math.max(1, sent.total_bytes))} %`);
-  const isBehind = member.late || (member.away && member.lag), lag = isBehind ? `${plural(member.lag, "entry", "entries")} behind` : "in sync";
+  else if (member.catchesUp && member.unapplied) place.push(`${plural(member.unapplied, "entry", "entries")} to apply`);
+  const trouble = describeTrouble(member);
   const role = element("span", "role", member.away ? "No response" : member.leads ? "" : member.standsBy ? "Standby" : member.role === "voter" ? "Follower" : "Learner");
   if (member.leads) role.append(element("i", "", "Leader"));
-  const made = element("li", `member${member.away ? " away" : member.late || trouble ? " late" : ""}`, "",
+  const made = element("li", `member${member.away ? " away" : trouble ? " late" : ""}`, "",
     element("span", "dot"), element("span", "who", `Node ${member.id}`), element("span", "address", place.join(" · ")),
-    role, element("span", "lag", member.away && !isBehind ? "" : trouble || lag));
+    role, element("span", "lag", trouble || (member.away ? "" : "in sync")));
   made.dataset.node = member.id;
   return made;
 }
@@ -93,10 +116,10 @@ function memory(status) {
 function details(status) {
   const pending = status.pending.commands + status.pending.queries;
   return facts([
+    ["Memory", memory(status)], ["Disk used", status.disk.used === null ? "unknown" : bytes(status.disk.used)], ["Disk free", bytes(status.disk.free)],
+    ["Log", bytes(status.log_bytes)], ["Snapshot", status.snapshot.index ? bytes(status.snapshot.bytes) : "none yet"],
     ["Version", status.version], ["Term", count(status.term)], ["Applied entries", count(status.applied_index)],
     ["Clients", count(status.connections.clients ?? 0)], ["Calls in progress", count(pending)],
-    ["Memory", memory(status)], ["Log", bytes(status.log_bytes)], ["Snapshot", status.snapshot.index ? bytes(status.snapshot.bytes) : "none yet"],
-    ["Free disk space", bytes(status.disk.free)],
   ]);
 }
 
@@ -162,16 +185,17 @@ function jobWarnings() {
 
 function showOverview() {
   const status = samples[samples.length - 1], silent = Math.round((Date.now() - heardAt) / 1000);
-  document.body.classList.toggle("stale", Boolean(failure && status));
+  document.body.classList.toggle("stale", Boolean(failure));
   if (failure) {
     $("headline").textContent = status ? `Node ${status.id} does not respond` : "No response";
-    $("summary").textContent = status ? `${failure} This is its state ${plural(silent, "second", "seconds")} ago.` : failure;
+    $("summary").textContent = status ? `${failure} This page shows its state of ${plural(silent, "second", "seconds")} ago.` : failure;
+    if (status) patch($("members"), members(status).map(member => row(member.id === status.id ? {...member, away: true, leads: false} : member)));
     if (!$("overview").hidden) document.title = `⚠ ${$("headline").textContent}`;
     return;
   }
   const all = members(status), [headline, summary] = describe(status, all);
   const warnings = Object.entries(status.warnings).filter(([key]) => !(status.cluster_halted && ["apply", "deploy"].includes(key)));
-  const isWell = !warnings.length && !jobWarnings().length && all.every(member => !(member.away || member.halted || member.sick)) && status.leader;
+  const isWell = !warnings.length && !jobWarnings().length && all.every(member => !(member.away || describeTrouble(member))) && status.leader;
   if (!$("overview").hidden) document.title = `${isWell ? "" : "⚠ "}${headline} · Octopii`;
   patch($("headline"), [new Text(headline)]);
   patch($("summary"), [new Text(summary)]);
@@ -183,7 +207,7 @@ function showOverview() {
   patch($("details"), details(status));
   const perSecond = rates(), recent = perSecond.slice(-3);
   const rate = recent.reduce((sum, value) => sum + value, 0) / Math.max(1, recent.length);
-  draw("rate", samples.length > 1 ? rounded(rate) : "–", samples.length > 1 ? "per second" : "", "applied by the cluster", {"commands per second": perSecond}, linear(perSecond));
+  draw("rate", samples.length > 1 ? rounded(rate) : "–", samples.length > 1 ? "per second" : "", `applied by node ${status.id}`, {"commands per second": perSecond}, linear(perSecond));
   drawDuration("latency", "command", `none sent to node ${status.id}`);
   drawDuration("sync", "sync", "no writes");
 }
@@ -194,7 +218,7 @@ async function poll() {
     const found = await request("v1/status", {seconds: STATUS_SECONDS});
     jobs = found.store.uses_jobs ? await request("v1/jobs/status", {seconds: STATUS_SECONDS}).catch(() => null) : undefined;
     found.at = began / 1000;
-    if (samples.length && samples[samples.length - 1].statistics.applied_commands > found.statistics.applied_commands) samples = [];
+    if (samples.length && !continues(samples.at(-1), found)) samples = [];
     samples = [...samples, found].filter(sample => sample.at <= found.at && sample.at > found.at - SPAN_SECONDS - 2);
     heardAt = began;
     failure = "";

@@ -55,8 +55,15 @@ function stateWarnings(status) {
   if (!status) return [];
   const [title, text] = status.failure ? ["has halted", "It applies no commands, so these numbers do not change. The overview says why."]
     : !["active", "unnamed"].includes(status.deploy.state) ? ["is a standby", "It passes calls on. A node with the active program has the numbers."]
-    : !status.caught_up ? ["is catching up", "Its state may be older than that of the cluster."] : [];
+    : !status.caught_up || status.members[status.id]?.readiness === "catching_up" ? ["is catching up", "Its state may be older than that of the cluster."] : [];
   return title ? [keyed("state", alertBox(`Node ${status.id} ${title}.`, text))] : [];
+}
+
+// Otherwise the zeros of a follower would read as if nobody sent queries, or as if none failed.
+function whereQueriesCount({id, leader} = {}) {
+  if (!leader || leader === id) return [];
+  const text = `Node ${id} counts every command, but only the queries that it has run itself. Clients send theirs to the leader, so the page of node ${leader} has them.`;
+  return [keyed("queries", element("p", "aside lead", text))];
 }
 
 const isComposite = found => Boolean(found.parts[0].prefix);
@@ -78,7 +85,7 @@ const stateMachineView = {
     const isIn = (part, method) => method.name.startsWith(part.prefix);
     const rest = found.methods.filter(method => !found.parts.some(part => isIn(part, method)));
     return [
-      ...stateWarnings(samples.at(-1)),
+      ...stateWarnings(samples.at(-1)), ...whereQueriesCount(samples.at(-1)),
       ...found.parts.map(part => partSection(part, found.methods.filter(method => isIn(part, method)))),
       ...isComposite(found) ? [partSection({prefix: "", kind: "typed", fields: {}}, rest, "The composite itself")] : [],
       keyed("note", element("p", "aside",

@@ -12,15 +12,19 @@ function lockRow(lock) {
   ];
 }
 
+function whyNoLocks({prefix, start}) {
+  if (start) return "There are no further locks.";
+  return `No lock, semaphore or election ${prefix ? `whose name begins with ${oneLine(prefix)} ` : ""}is in use.`;
+}
+
 const locksView = {
   title: () => "Locks and elections",
   command: () => commandLine("locks"),
-  head: () => [heading("Locks and elections")],
-  load: ({start}, read) => read("v1/locks", {start}),
+  head: parameters => [heading("Locks and elections"), filterForm("locks", {prefix: ["Name or prefix", []]}, parameters)],
+  load: ({prefix, start}, read) => read("v1/locks", {prefix, start}),
   body: (parameters, found) => [
-    listCard(["Name", "Held by", "Waiting, in order"], found.locks.map(lockRow), "lists",
-      found.count ? "There are no further locks." : "No lock, semaphore or election is in use."),
-    pager("locks", parameters, "start", found.next, ["First", "Next"], found.count && `${count(found.count)} in use`),
+    listCard(["Name", "Held by", "Waiting, in order"], found.locks.map(lockRow), "lists", whyNoLocks(parameters)),
+    pager("locks", parameters, "start", found.next, ["First", "Next"], found.count && `${count(found.count)} in use${parameters.prefix ? " under all names" : ""}`),
   ],
 };
 

@@ -4,10 +4,12 @@ const plain = new Intl.NumberFormat("en", {maximumFractionDigits: 0});
 const count = value => plain.format(value);
 const rounded = value => value >= 100 || value === 0 ? count(value) : value >= 10 ? value.toFixed(0) : value.toFixed(1);
 const plural = (number, one, many) => `${count(number)} ${number === 1 ? one : many}`;
+
+// As in `octopii status`.
 function bytes(value) {
-  const units = ["B", "KB", "MB", "GB", "TB"];
+  const units = ["B", "KiB", "MiB", "GiB", "TiB"];
   let at = 0;
-  while (value >= 1000 && at < units.length - 1) { value /= 1000; at++; }
+  while (value >= 1024 && at < units.length - 1) { value /= 1024; at++; }
   return `${at && value < 100 ? value.toFixed(1) : count(value)} ${units[at]}`;
 }
 const duration = seconds => seconds >= 1 ? [rounded(seconds), "s"] : [rounded(seconds * 1000), "ms"];

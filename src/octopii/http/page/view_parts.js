@@ -4,13 +4,13 @@ const heading = (text, buttons = []) => keyed("heading", element("div", "heading
   withAttributes(element("h1", "", text), {tabindex: -1}), element("div", "buttons", "", ...buttons)));
 
 // `fields` has the label and the suggestions of each parameter. `kept` are the parameters that stay as they are.
-function filterForm(view, fields, parameters, kept = {}) {
+function filterForm(view, fields, parameters, kept = {}, verb = "Filter") {
   const labels = Object.entries(fields).map(([name, [label, suggestions]]) => element("label", "", label,
     withAttributes(element("input"), {name, value: parameters[name] ?? "", list: `${name}-names`, autocomplete: "off", autocapitalize: "off", spellcheck: false}),
     withAttributes(element("datalist", "", "", ...suggestions.map(value => withAttributes(element("option"), {value}))), {id: `${name}-names`})));
   const clear = Object.keys(fields).some(name => parameters[name]) ? [link("Clear", view, kept)] : [];
-  const form = element("form", "", "", ...labels, element("button", "", "Filter"), ...clear);
-  return keyed("filter", withAttributes(form, {role: "search", "data-view": view, "data-kept": JSON.stringify(kept)}));
+  const form = element("form", "", "", ...labels, element("button", "", verb), ...clear);
+  return keyed(verb, withAttributes(form, {role: "search", "data-view": view, "data-kept": JSON.stringify(kept)}));
 }
 
 const listCard = (headings, rows, className, emptyText) =>
