@@ -1,5 +1,6 @@
 """What `octopii status` says about a cluster that has lost members."""
 
+import re
 from typing import Any
 
 import pytest
@@ -76,6 +77,20 @@ def test_a_halted_node_is_called_halted(octopii_cluster: Any, caplog: pytest.Log
     assert [", halted " in row for row in rows[:3]] == [True] * 3  # a line about the program may follow
     wait_long(lambda: caplog.text.count("the cluster has halted") >= 3)
     assert sum("dessert" in each.message for each in caplog.records if hasattr(each, "node_id")) == 3
+
+
+@pytest.mark.parametrize(("width", "columns"), [(80, 8), (120, 12), (140, 13)])
+def test_a_narrow_terminal_gets_fewer_columns_and_whole_numbers(width: int, columns: int) -> None:
+    status = Cluster(1).wait_for_leader().replica.status.report()
+    status |= {"address": "10.0.0.1:5001", "lag": 0, "commit_index": 12_345_678, "applied_index": 12_345_678}
+    status["snapshot"]["index"], status["state_machine"]["code"] = 12_000_000, "a75ec42b7c55"
+    status["memory"]["resident"] = status["disk"]["used"] = status["disk"]["free"] = 50 << 20
+    console = Console(width=width)
+    with console.capture() as printed:
+        console.print(_page([status], width=width))
+    row = printed.get().splitlines()[1]
+    assert len(re.split(" {2,}", row.strip())) == columns
+    assert ("12,345,678" in row, "\N{HORIZONTAL ELLIPSIS}" in row) == (True, False)
 
 
 def test_the_same_stall_is_printed_once_and_another_cause_is_kept() -> None:
