@@ -13,7 +13,7 @@ import pytest
 from starlette.applications import Starlette
 
 import octopii.http
-from octopii import BlockingWorker, JobFailed, NoLeader, task
+from octopii import BlockingWorker, JobFailed, NoLeader, sql, task
 from octopii.cli.http import http_server
 from octopii.client.api import browsing
 from octopii.client.api.jobs import Job
@@ -282,3 +282,15 @@ def test_pages_of_locks_have_exactly_the_names_with_a_prefix(node, url, monkeypa
     found = [(lock["kind"], lock["name"]) for page in pages for lock in page["locks"]]
     assert found == [(kind, name) for kind, name in everything if name.startswith(prefix)]
     assert max(len(page["locks"]) for page in pages) <= 3
+
+
+def test_a_prefix_finds_elections_and_the_lock_of_sql(octopii_cluster):
+    """Each kind needs a query of its own."""
+    node = octopii_cluster(sql.SqliteStateMachine, nodes=1).leader
+    with HttpServer(node) as server, contextlib.closing(sql.connect(node.address, transactions="locking")) as db:
+        db.execute("BEGIN IMMEDIATE")
+        db.execute("CREATE TABLE t (a)")
+        pages = []
+        node.election("w").run(lambda: pages.append(get(server.url, "locks", prefix="w").json))
+        db.rollback()
+    assert [(lock["kind"], lock["name"]) for lock in pages[0]["locks"]] == [("election", "w"), ("sql", "writer")]

@@ -41,18 +41,51 @@ def opacity(locator):
     )
 
 
-def test_every_page_names_a_node_that_is_catching_up(tills, page):
-    """Its log is complete long before it has applied it."""
+def restart_with_a_backlog(tills):
+    """Let node 3 return with ten seconds of commands to apply."""
     tills.stop([3], signal.SIGKILL)
-    for _ in range(20):
+    for _ in range(25):
         tills.call(SlowTill.count_cash)
     tills.start([3], 100)
-    for node in (3, 2, 1):
-        visit(page, tills, node)
-        expect(page.locator("#headline")).to_have_text("Node 3 is catching up")
-        expect(page.locator("[data-node='3']")).to_contain_text(re.compile(r"\d+ entr.* to apply.*catching up"))
-    expect(page.locator("#headline")).to_have_text(IN_SYNC)
-    assert tills.status(3)["not_ready"] == []
+
+
+def test_every_page_names_a_node_that_is_catching_up(tills, browser):
+    """Its log is complete long before it has applied it. A view of its own page says so too."""
+    with browser.new_context() as context:
+        pages = [context.new_page() for _ in range(3)]
+        for each, node, view in zip(pages, (1, 2, 3), ("", "", "locks"), strict=True):
+            visit(each, tills, node, view)
+        restart_with_a_backlog(tills)
+        for each in pages:
+            expect(each.get_by_role("heading", name="Node 3 is catching up")).to_be_visible()
+        expect(pages[0].locator("#headline")).to_have_text(IN_SYNC)
+        assert tills.status(3)["not_ready"] == []
+
+
+def test_the_backlog_counts_down(tills, page):
+    """The state machine gets all those entries at once, and a figure that stood still would look like a hang."""
+    visit(page, tills, 1)
+    restart_with_a_backlog(tills)
+    for entries in (r"[3-9]\d", r"[12]\d"):
+        expect(page.locator("[data-node='3']")).to_contain_text(re.compile(f" {entries} entries to apply"))
+
+
+@pytest.mark.parametrize(
+    ("change", "headline"),
+    [
+        ({"readiness": None, "applied_index": 1}, "Node 2 is behind"),
+        ({"readiness": "silent"}, "Node 2 is silent"),
+        ({"readiness": "not_ready"}, "Node 2 is not ready"),
+    ],
+)
+def test_a_complete_log_does_not_make_a_member_in_sync(tills, page, change, headline):
+    """The first is a member of 1.8, which only says what it has applied."""
+    status = tills.status(1)
+    status["members"]["2"] |= change | {"lag": 0}
+    page.route("**/v1/status", lambda route: route.fulfill(json=status))
+    visit(page, tills, 1)
+    expect(page.locator("#headline")).to_have_text(headline)
+    expect(page.locator("[data-node='2'] .lag")).not_to_have_text("in sync")
 
 
 def test_durations_begin_again_with_the_process(tills, page):
@@ -118,6 +151,13 @@ def test_old_holders_of_locks_do_not_look_current(tills, page, stopped, warning)
         expect(page.locator("#view")).to_have_css("opacity", "1")
 
 
+def test_a_lost_majority_is_a_warning_in_every_view(tills, page):
+    visit(page, tills, 2, "state")
+    expect(page.locator(".part")).to_be_visible()
+    tills.stop([1, 3], signal.SIGKILL)
+    expect(page.get_by_role("heading", name="No majority")).to_be_in_viewport()
+
+
 def test_every_page_names_the_halted_nodes(tills, page):
     tills.change_followers()
     tills.call(Till.sell)
@@ -132,7 +172,7 @@ def test_a_deploy_is_shown_from_its_first_node_to_its_last(tills, page):
     headline, summary = page.locator("#headline"), page.locator("#summary")
     tills.serve([3], 100, "--program", "next")
     expect(headline).to_have_text("A deploy is in progress")
-    expect(summary).to_contain_text("runs on 2 of 3 nodes. Standbys pass their calls on.")
+    expect(summary).to_contain_text("runs on 2 of 3 nodes. All nodes are ready")
     expect(page.locator("[data-node='3'] .role")).to_have_text("Standby")
     tills.stop([2])
     expect(summary).to_contain_text("Node 2 is not ready. Do not restart another node yet.")

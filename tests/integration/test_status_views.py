@@ -264,7 +264,7 @@ def test_a_filter_with_half_a_name_says_that_no_task_has_it(node, page):
 def test_a_mistyped_queue_does_not_hide_that_there_are_workers(node, page):
     with HttpServer(node) as server, BlockingWorker(node, mail):
         page.goto(f"{server.url}#/workers?queue=mial")
-        expect(page.locator("#view .empty")).to_have_text("No worker serves the queue mial.")
+        expect(page.locator("#view .empty")).to_have_text("No worker serves the queue \u201cmial\u201d.")
         page.get_by_role("link", name="Clear").click()
         expect(page.locator("#view tbody tr")).to_have_count(1)
 
@@ -273,7 +273,7 @@ def test_a_lock_is_found_by_its_name(node, page):
     with HttpServer(node) as server, node.lock("backup"), node.semaphore(NAME, limit=2), node.lock("nightly"):
         page.goto(f"{server.url}#/locks")
         expect(page.locator("#view tbody tr")).to_have_count(3)
-        for name, text in ((NAME, f"{NAME}Semaphore"), ("night", "nightly"), ("nite", "name begins with nite is in")):
+        for name, text in ((NAME, f"{NAME}Semaphore"), ("night", "nightly"), ("nite", "begins with \u201cnite\u201d")):
             page.get_by_label("Name or prefix").fill(name)
             page.keyboard.press("Enter")
             expect(page.locator("#view tbody th, #view .empty")).to_have_count(1)
@@ -281,11 +281,19 @@ def test_a_lock_is_found_by_its_name(node, page):
 
 
 def test_a_job_is_found_by_its_id(node, page):
-    """It need not be on the first page, and a pasted id may have spaces around it."""
+    """It need not be on the first page, and a pasted id may have the page's word before it."""
     first, *_ = node.enqueue_many(mail, [()] * 60)
     with HttpServer(node) as server:
         page.goto(f"{server.url}#/jobs?state=failed")
-        page.get_by_label("Job id").fill(f" {first.id} ")
+        page.get_by_label("Job id").fill(f" Job {first.id} ")
         page.keyboard.press("Enter")
         expect(button(page, f"Cancel job {first.id}")).to_be_visible()
         expect(page.locator("#view h1")).to_have_text(f"Job {first.id}")
+
+
+def test_a_list_that_times_out_does_not_claim_to_have_changed_anything(node, page):
+    with HttpServer(node) as server:
+        detail = "timed out; the call may have been applied"
+        page.route("**/v1/locks", lambda route: route.fulfill(status=504, json={"detail": detail}))
+        page.goto(f"{server.url}#/locks")
+        expect(page.get_by_role("alert")).to_have_text("This cannot be shown.The node could not answer in time.")

@@ -57,6 +57,14 @@ def test_the_files_of_the_state_machine_count(config):
             wait_until_it_equals_du(node, config.data_dir)
 
 
+def test_a_file_with_two_names_counts_once(config):
+    with BlockingNode(config, files := Files()) as node:
+        node.propose("a")
+        Path(files.scratch_dir, "link").hardlink_to(Path(files.scratch_dir, "a"))
+        node.propose("b")
+        wait_until_it_equals_du(node, config.data_dir)
+
+
 def test_on_another_disk_only_the_own_files_count(config, tmp_path):
     other = tmp_path / "other disk"
     other.mkdir()
@@ -92,3 +100,21 @@ def test_a_stop_does_not_wait_for_any_number_of_files(tmp_path):
     has_begun.wait()
     gauge.stop()
     assert gauge.used_bytes is None
+
+
+def test_a_stop_does_not_wait_for_a_volume_that_hangs(monkeypatch):
+    monkeypatch.setattr(disk_usage, "STOP_SECONDS", 0.01)
+    has_begun, has_ended, may_end = threading.Event(), threading.Event(), threading.Event()
+
+    def hanging():
+        has_begun.set()
+        may_end.wait(30)
+        has_ended.set()
+        return iter(())
+
+    gauge = DiskGauge(hanging, name="gauge")
+    gauge.start()
+    has_begun.wait()
+    gauge.stop()
+    assert not has_ended.is_set()
+    may_end.set()

@@ -47,7 +47,7 @@ class WorkerListOptions(CallOptions, frozen=True, kw_only=True, forbid_unknown_f
 
 
 class LockListOptions(CallOptions, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What the names have to begin with. `start` is the `next` of the previous page."""
+    """The names have to begin with `prefix`. `start` is the `next` of the previous page."""
 
     start: str = ""
     prefix: str = ""

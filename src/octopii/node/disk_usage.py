@@ -16,6 +16,9 @@ MIN_PAUSE_SECONDS = 1.0
 PAUSE_FACTOR = 200
 """A pause lasts at least this many times the processor time of the last measurement."""
 
+STOP_SECONDS = 0.5
+"""Seconds for which a node that stops waits for the thread."""
+
 _BLOCK_BYTES = 512
 """The unit of `st_blocks`."""
 
@@ -45,18 +48,26 @@ class DiskGauge:
         self._thread.start()
 
     def stop(self) -> None:
-        """End the thread, if it runs."""
+        """End the thread, if it runs. It only reads, so it may be left behind on a volume that hangs."""
         self._stopped.set()
         if self._thread.is_alive():
-            self._thread.join()
+            self._thread.join(STOP_SECONDS)
 
     def _run(self) -> None:
-        while True:
-            began, blocks = time.thread_time(), 0
-            for file in self._stat_own_files():
-                if self._stopped.is_set():
-                    return
-                blocks += file.st_blocks  # the files of the log have holes, so their sizes would be too much
-            self.used_bytes = blocks * _BLOCK_BYTES
-            if self._stopped.wait(max(MIN_PAUSE_SECONDS, PAUSE_FACTOR * (time.thread_time() - began))):
+        pause = 0.0
+        while not self._stopped.wait(pause):
+            began = time.thread_time()
+            self._measure()
+            pause = max(MIN_PAUSE_SECONDS, PAUSE_FACTOR * (time.thread_time() - began))
+
+    def _measure(self) -> None:
+        blocks, linked = 0, set[tuple[int, int]]()
+        for file in self._stat_own_files():
+            if self._stopped.is_set():
                 return
+            if file.st_nlink > 1:  # a file with several names counts once
+                if (file.st_dev, file.st_ino) in linked:
+                    continue
+                linked.add((file.st_dev, file.st_ino))
+            blocks += file.st_blocks  # the files of the log have holes, so their sizes would be too much
+        self.used_bytes = blocks * _BLOCK_BYTES

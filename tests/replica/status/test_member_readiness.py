@@ -61,12 +61,34 @@ def test_a_halted_member_is_not_ready(cluster):
     assert reports(cluster, follower) == {"not_ready"}
 
 
-def test_a_silent_member_is_not_ready_although_it_is_connected(cluster):
+def test_a_member_is_silent_although_it_is_connected(cluster):
     leader, follower = cluster.leader, cluster.followers[0]
     cluster.world.network.stall(follower.id, leader.id, 5.0)
-    cluster.world.run(1.2 * leader.replica.config.election_timeout)
+    cluster.world.run(2.2 * leader.replica.config.election_timeout)
     member = leader.replica.status.report()["members"][str(follower.id)]
-    assert (member["connected"], member["readiness"]) == (True, "not_ready")
+    assert (member["connected"], member["readiness"]) == (True, "silent")
+
+
+def test_a_member_with_a_longer_election_timeout_is_not_taken_for_silent(cluster):
+    """It sends its status less often. Timeouts differ while an operator changes them."""
+    leader, follower = cluster.leader, cluster.followers[0]
+    follower.stop()
+    follower.config = follower.config.replace(election_timeout=10 * follower.config.election_timeout)
+    follower.start()
+    cluster.world.run(15)
+    for _ in range(10):
+        cluster.world.run(0.3)
+        assert leader.replica.status.report()["members"][str(follower.id)]["readiness"] == "ready"
+
+
+def test_a_member_that_cannot_reach_the_leader_is_not_catching_up(cluster):
+    """It would be in vain to wait for it."""
+    cut, other = cluster.followers
+    cut.kill()
+    cluster.world.network.cut(cut.id, cluster.leader.id)
+    cut.start()
+    cluster.world.run(5)
+    assert other.replica.status.report()["members"][str(cut.id)]["readiness"] == "not_ready"
 
 
 def test_a_new_process_does_not_inherit_the_readiness_of_the_last(cluster):

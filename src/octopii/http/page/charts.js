@@ -3,7 +3,9 @@
 const SPAN_SECONDS = 60, WINDOW = 10, SVG = "http://www.w3.org/2000/svg";
 
 // Whether two samples can be subtracted. Counters begin again at a restart, and a proxy may choose another node.
+// A node that is catching up counts thousands of commands at once, which is no rate.
 function continues(from, to) {
+  if (from.members[from.id]?.readiness === "catching_up") return false;
   const counters = ({statistics}) => [statistics.applied_commands, ...Object.values(statistics.seconds).flatMap(each => each.counts)];
   const before = counters(from);
   return from.id === to.id && counters(to).every((value, at) => value >= before[at]);

@@ -88,14 +88,18 @@ function whyWaiting(job) {
   return reason ? [keyed("waiting", alertBox(...reason))] : [];
 }
 
+// People paste an id with what stands around it, such as "Job 17".
+const jobId = ({id = ""}) => id.match(/^\D*(\d+)\D*$/)?.[1] ?? id;
+
 const jobView = {
   tab: "jobs",
-  title: ({id = ""}) => `Job ${oneLine(id)}`,
-  command: ({id = ""}) => commandLine("job show", {}, id.trim()),
+  title: parameters => `Job ${oneLine(jobId(parameters))}`,
+  command: parameters => commandLine("job show", {}, jobId(parameters)),
   head: (parameters, job) => [heading(jobView.title(parameters), job ? jobButtons(job) : [])],
-  async load({id = ""}, read) {
-    if (!/^\d+$/.test(id.trim())) throw new Error("The id of a job is a whole number.");
-    return read(`v1/job/${id.trim()}`);
+  async load(parameters, read) {
+    const id = jobId(parameters);
+    if (!/^\d+$/.test(id)) throw new Error("The id of a job is a whole number.");
+    return read(`v1/job/${id}`);
   },
   body: (_, job) => [
     ...whyWaiting(job), ...job.state === "failed" ? [keyed("error", alertBox("This job has failed.", manyLines(job.error), "warning bad"))] : [],
@@ -115,7 +119,7 @@ const workerRow = (worker, at) => [
 
 function whyNoWorkers({queue}, found) {
   if (found.count) return "There are no further workers.";
-  return queue ? `No worker serves the queue ${oneLine(queue)}.` : "There are no workers. Start one with octopii worker.";
+  return queue ? `No worker serves the queue ${quoted(queue)}.` : "There are no workers. Start one with octopii worker.";
 }
 
 const workersView = {

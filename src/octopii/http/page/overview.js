@@ -6,17 +6,19 @@ let samples = [], heardAt = 0, failure = "", jobs; // `jobs` is null if the node
 
 // --- the cluster ------------------------------------------------------------------------------------------------
 
+const newestApplied = status => Math.max(...Object.values(status.members).map(member => member.applied_index));
+
 function members(status) {
   // Under load, every member lacks the newest entries. So it is late only if it lacks some of an earlier sample.
-  const end = samples.length > 1 ? samples[Math.max(0, samples.length - 1 - LATE_SAMPLES)].last_index : 0;
-  const newest = Math.max(...Object.values(status.members).map(member => member.applied_index));
+  const end = samples.length > 1 ? newestApplied(samples[Math.max(0, samples.length - 1 - LATE_SAMPLES)]) : 0;
   return Object.entries(status.members).map(([id, member]) => {
-    const lag = member.lag ?? 0, away = !member.connected;
-    const late = !away && lag > 0 && status.last_index - lag < end;
+    const away = !member.connected, silent = member.readiness === "silent";
+    const lag = away ? member.lag ?? 0 : newestApplied(status) - member.applied_index;
+    const late = !away && !standsBy(status, member) && member.applied_index > 0 && member.applied_index < end && lag > 0;
     const halted = !away && Boolean(member.halted_at), sick = member.fitness === "sick";
     return {
       id: Number(id), ...member, lag, away, late, halted, sick, leads: Number(id) === status.leader && !away, standsBy: standsBy(status, member),
-      catchesUp: member.readiness === "catching_up", unready: member.readiness === "not_ready", unapplied: newest - member.applied_index,
+      isCatchingUp: member.readiness === "catching_up", unready: member.readiness === "not_ready", silent,
     };
   });
 }
@@ -31,10 +33,11 @@ const standsBy = (status, member) => Boolean(status.deploy.active_program && mem
 function describeRollout(status, all) {
   const {state, active_program: active, held_for: next} = status.deploy, others = all.filter(member => standsBy(status, member));
   if (!others.length) return null;
-  const running = all.filter(member => member.program === active).length, unready = all.filter(member => member.unready || member.catchesUp);
+  const running = all.filter(member => member.program === active).length;
   if (state === "waiting" || !running) return ["The deploy waits", `No member with the active program ${active} answers.`];
   if (next && next !== active) return ["Switching the program", `Commands wait while ${next} loads the state.`];
-  const rest = unready.length ? `${subject(unready, "is", "are")} not ready. ${HOLD_BACK}` : "Standbys pass their calls on.";
+  const awaited = all.filter(member => member.away || describeTrouble(member));
+  const rest = awaited.length ? `${subject(awaited, "is", "are")} not ready. ${HOLD_BACK}` : "All nodes are ready, and standbys pass their calls on.";
   return ["A deploy is in progress", `The active program ${active} runs on ${running} of ${all.length} nodes. ${rest}`];
 }
 
@@ -50,7 +53,7 @@ function describe(status, all) {
   if (!all.length) return ["No cluster yet", "This node waits for the other initial members."];
   if (2 * reached <= voters.length)
     return ["No majority", `Only ${reached} of ${voters.length} voters can be reached. Start the others to continue.`];
-  if (!leader) return ["Electing a leader", away.length ? `${subject(away, "does", "do")} not respond.` : "This takes about a second."];
+  if (!leader) return ["Waiting for a leader", away.length ? `${subject(away, "does", "do")} not respond.` : "An election takes about a second."];
   const leads = `Node ${leader.id} leads.`, rollout = describeRollout(status, all);
   if (rollout && !status.failure) return rollout;
   if (away.length)
@@ -61,8 +64,10 @@ function describe(status, all) {
   if (sick.length)
     return [`${subject(sick, "is", "are")} sick`, [leads, ...sick.map(member => `Node ${member.id} ${waitsFor(member)}.`)].join(" ")];
   if (status.failure) return [`Node ${status.id} has halted`, "It does not apply commands. The other nodes continue."];
-  const catchingUp = all.filter(member => member.catchesUp), unready = all.filter(member => member.unready);
+  const catchingUp = all.filter(member => member.isCatchingUp), unready = all.filter(member => member.unready);
   if (catchingUp.length) return [`${subject(catchingUp, "is", "are")} catching up`, `${leads} ${HOLD_BACK}`];
+  const silent = all.filter(member => member.silent);
+  if (silent.length) return [`${subject(silent, "is", "are")} silent`, `${leads} Node ${status.id} is connected, but has had no message lately. ${HOLD_BACK}`];
   if (late.length) return [`${subject(late, "is", "are")} behind`, `${leads} ${HOLD_BACK}`];
   const reason = status.not_ready.length ? `Node ${status.id} says: ${oneLine(status.not_ready[0])}.` : "The reason is on the page of that node.";
   if (unready.length) return [`${subject(unready, "is", "are")} not ready`, `${leads} ${reason} ${HOLD_BACK}`];
@@ -83,9 +88,9 @@ function describeTrouble(member) {
   if (member.away) return member.lag ? behind : "";
   if (member.halted) return "halted";
   if (member.sick) return "sick";
-  if (member.catchesUp) return "catching up";
+  if (member.isCatchingUp) return "catching up";
   if (member.late) return behind;
-  return member.unready ? "not ready" : "";
+  return member.silent ? "silent" : member.unready ? "not ready" : "";
 }
 
 function row(member) {
@@ -95,7 +100,7 @@ function row(member) {
   if (member.waits_for) place.push(waitsFor(member));
   const sent = member.snapshot_transfer;
   if (sent) place.push(`receives a snapshot, ${Math.floor(100 * Math.max(0, sent.confirmed_bytes) / Math.max(1, sent.total_bytes))} %`);
-  else if (member.catchesUp && member.unapplied) place.push(`${plural(member.unapplied, "entry", "entries")} to apply`);
+  else if (member.isCatchingUp && member.lag) place.push(`${plural(member.lag, "entry", "entries")} to apply`);
   const trouble = describeTrouble(member);
   const role = element("span", "role", member.away ? "No response" : member.leads ? "" : member.standsBy ? "Standby" : member.role === "voter" ? "Follower" : "Learner");
   if (member.leads) role.append(element("i", "", "Leader"));
@@ -118,7 +123,7 @@ function details(status) {
   return facts([
     ["Memory", memory(status)], ["Disk used", status.disk.used === null ? "unknown" : bytes(status.disk.used)], ["Disk free", bytes(status.disk.free)],
     ["Log", bytes(status.log_bytes)], ["Snapshot", status.snapshot.index ? bytes(status.snapshot.bytes) : "none yet"],
-    ["Version", status.version], ["Term", count(status.term)], ["Applied entries", count(status.applied_index)],
+    ["Version", status.version], ["Term", count(status.term)], ["Applied entries", count(status.members[status.id]?.applied_index ?? status.applied_index)],
     ["Clients", count(status.connections.clients ?? 0)], ["Calls in progress", count(pending)],
   ]);
 }
@@ -186,6 +191,7 @@ function jobWarnings() {
 function showOverview() {
   const status = samples[samples.length - 1], silent = Math.round((Date.now() - heardAt) / 1000);
   document.body.classList.toggle("stale", Boolean(failure));
+  document.body.classList.toggle("unready", !failure && status.not_ready.length > 0);
   if (failure) {
     $("headline").textContent = status ? `Node ${status.id} does not respond` : "No response";
     $("summary").textContent = status ? `${failure} This page shows its state of ${plural(silent, "second", "seconds")} ago.` : failure;

@@ -28,6 +28,8 @@ async function request(path, {body, isRaw = false, seconds = REQUEST_SECONDS} = 
     throw new RequestError(`The server answered with status ${response.status}, and not with JSON.`, response.status);
   }
   if (response.ok) return found;
+  // The node's own text would warn that the call may have been applied.
+  if (response.status === 504 && !body) throw new RequestError("The node could not answer in time.", response.status);
   const detail = typeof found?.detail === "string" ? found.detail : `the server answered with status ${response.status}`;
   throw new RequestError(sentence(detail), response.status, found ?? {});
 }

@@ -55,7 +55,7 @@ function stateWarnings(status) {
   if (!status) return [];
   const [title, text] = status.failure ? ["has halted", "It applies no commands, so these numbers do not change. The overview says why."]
     : !["active", "unnamed"].includes(status.deploy.state) ? ["is a standby", "It passes calls on. A node with the active program has the numbers."]
-    : !status.caught_up || status.members[status.id]?.readiness === "catching_up" ? ["is catching up", "Its state may be older than that of the cluster."] : [];
+    : !status.caught_up ? ["is catching up", "Its state may be older than that of the cluster."] : [];
   return title ? [keyed("state", alertBox(`Node ${status.id} ${title}.`, text))] : [];
 }
 

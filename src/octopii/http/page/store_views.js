@@ -14,7 +14,7 @@ function lockRow(lock) {
 
 function whyNoLocks({prefix, start}) {
   if (start) return "There are no further locks.";
-  return `No lock, semaphore or election ${prefix ? `whose name begins with ${oneLine(prefix)} ` : ""}is in use.`;
+  return `No lock, semaphore or election ${prefix ? `whose name begins with ${quoted(prefix)} ` : ""}is in use.`;
 }
 
 const locksView = {
@@ -42,7 +42,7 @@ const keysView = {
   load: ({prefix, start}, read) => read("v1/keys", {prefix, start}),
   body: (parameters, found) => [
     listCard(["Key", "Value"], found.keys.map(keyRow), "lists",
-      parameters.start ? "There are no further keys." : parameters.prefix ? `No key begins with ${oneLine(parameters.prefix)}.` : "There are no keys."),
+      parameters.start ? "There are no further keys." : parameters.prefix ? `No key begins with ${quoted(parameters.prefix)}.` : "There are no keys."),
     pager("keys", parameters, "start", found.next, ["First", "Next"]),
   ],
 };

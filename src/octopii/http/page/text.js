@@ -33,6 +33,7 @@ function relative(date) {
 const HIDDEN = /[\p{Cc}\p{Bidi_Control}\p{Zl}\p{Zp}\u200b\u2060\ufeff]/gu;
 const escaped = one => ({"\n": "\\n", "\r": "\\r", "\t": "\\t"})[one] ?? `\\u${one.charCodeAt(0).toString(16).padStart(4, "0")}`;
 const oneLine = text => text.replace(HIDDEN, escaped);
+const quoted = text => `“${oneLine(text)}”`; // so that a stray space shows
 const manyLines = text => text.replace(HIDDEN, one => "\n\t".includes(one) ? one : escaped(one));
 
 // One word for a POSIX shell. Hidden characters become the escapes of $'...', so the word is what it seems to be.

@@ -9,7 +9,6 @@ So is a node in a snapshot that all voters take at the same time, until calls wo
 from octopii.replica.apply.work import SnapshotWork
 from octopii.replica.calls.shortage import Shortage
 from octopii.replica.cluster.catch_up import CatchUp
-from octopii.replica.cluster.measurements import PeerMeasurements
 from octopii.replica.core.apply_pipeline import ApplyPipeline
 from octopii.replica.core.availability import describe_slowness
 from octopii.replica.core.local_node import LocalNode
@@ -88,21 +87,12 @@ class Readiness:
         """What this node tells the other members."""
         if not self.missing():
             return MemberReadiness.READY
-        availability = self._node.availability
-        is_applying = availability.failure is None and availability.standby is None
-        if is_applying and self._is_behind(lags=self._lags):
+        node = self._node
+        is_applying = node.availability.failure is None and node.availability.standby is None
+        has_leader = node.leadership.is_leader or node.leadership.leader in node.connected  # or waiting would not help
+        if is_applying and has_leader and self._is_behind(lags=self._lags):
             return MemberReadiness.CATCHING_UP
         return MemberReadiness.NOT_READY
-
-    def of_member(self, member: int, measured: PeerMeasurements) -> MemberReadiness | None:
-        """The readiness of any member; None if it does not tell."""
-        node = self._node
-        if member == node.config.node_id:
-            return self.own
-        # What a member has said before it fell silent, or before its connection was opened, may no longer be true.
-        if node.clock.now - measured.heard_at > node.config.election_timeout:
-            return MemberReadiness.NOT_READY
-        return self._health.readiness(member)
 
     @property
     def _shares_snapshot(self) -> bool:
