@@ -6,6 +6,8 @@ import json
 import re
 import socket
 import ssl
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import msgspec
@@ -13,7 +15,7 @@ import pytest
 from starlette.applications import Starlette
 
 import octopii.http
-from octopii import BlockingWorker, JobFailed, NoLeader, sql, task
+from octopii import BlockingClient, BlockingWorker, JobFailed, NoLeader, sql, task
 from octopii.cli.http import http_server
 from octopii.client.api import browsing
 from octopii.client.api.jobs import Job
@@ -290,7 +292,10 @@ def test_a_prefix_finds_elections_and_the_lock_of_sql(octopii_cluster):
     with HttpServer(node) as server, contextlib.closing(sql.connect(node.address, transactions="locking")) as db:
         db.execute("BEGIN IMMEDIATE")
         db.execute("CREATE TABLE t (a)")
-        pages = []
-        node.election("w").run(lambda: pages.append(get(server.url, "locks", prefix="w").json))
+        with ThreadPoolExecutor() as candidates, BlockingClient(node.address) as client:  # closing it ends the term
+            is_elected = threading.Event()
+            candidates.submit(client.election("w").run, is_elected.set)
+            assert is_elected.wait(30)
+            locks = get(server.url, "locks", prefix="w").json["locks"]
         db.rollback()
-    assert [(lock["kind"], lock["name"]) for lock in pages[0]["locks"]] == [("election", "w"), ("sql", "writer")]
+    assert [(lock["kind"], lock["name"]) for lock in locks] == [("election", "w"), ("sql", "writer")]

@@ -73,7 +73,7 @@ def test_the_backlog_counts_down(tills, page):
 @pytest.mark.parametrize(
     ("change", "headline"),
     [
-        ({"readiness": None, "applied_index": 1}, "Node 2 is behind"),
+        ({"readiness": None, "applied_index": 0}, "Node 2 is behind"),
         ({"readiness": "silent"}, "Node 2 is silent"),
         ({"readiness": "not_ready"}, "Node 2 is not ready"),
     ],

@@ -6,7 +6,7 @@ let samples = [], heardAt = 0, failure = "", jobs; // `jobs` is null if the node
 
 // --- the cluster ------------------------------------------------------------------------------------------------
 
-const newestApplied = status => Math.max(...Object.values(status.members).map(member => member.applied_index));
+const newestApplied = status => Math.max(...Object.values(status.members).map(member => member.connected ? member.applied_index : 0));
 
 function members(status) {
   // Under load, every member lacks the newest entries. So it is late only if it lacks some of an earlier sample.
@@ -14,7 +14,8 @@ function members(status) {
   return Object.entries(status.members).map(([id, member]) => {
     const away = !member.connected, silent = member.readiness === "silent";
     const lag = away ? member.lag ?? 0 : newestApplied(status) - member.applied_index;
-    const late = !away && !standsBy(status, member) && member.applied_index > 0 && member.applied_index < end && lag > 0;
+    const isUnheard = silent && !member.applied_index;
+    const late = !away && !isUnheard && !standsBy(status, member) && lag > 0 && member.applied_index < end;
     const halted = !away && Boolean(member.halted_at), sick = member.fitness === "sick";
     return {
       id: Number(id), ...member, lag, away, late, halted, sick, leads: Number(id) === status.leader && !away, standsBy: standsBy(status, member),
