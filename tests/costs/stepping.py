@@ -203,6 +203,7 @@ class Scheduler:
             mock.patch.object(octopii.node.driver, "time", clocks),
             mock.patch.object(octopii.client.driver, "boot_time", clock),
             mock.patch.object(octopii.node.driver, "KernelSync", SteppedSync),
+            mock.patch.object(octopii.node.driver.DiskGauge, "start"),  # a real thread would allocate at any time
             mock.patch.object(octopii.node.workers, "threading", threads),
             mock.patch.object(octopii.node.workers, "Interrupter", SteppedInterrupter),
             mock.patch.object(octopii.node.workers, "queue", SimpleNamespace(SimpleQueue=SteppedQueue)),

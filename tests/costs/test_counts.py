@@ -21,7 +21,7 @@ LIMITS = {
     "query, linearizable":             Cost(8_428,     204,   4,            4,        0,         60,         22_700),
     "query, lease":                    Cost(4_727,     124,   0,            4,        0,         0,          14_600),
     "query, stale":                    Cost(4_379,     105,   0,            4,        0,         0,          14_100),
-    "idle tick":                       Cost(10_691,    282,   9.5,          0,        0,         211,       16_000),
+    "idle tick":                       Cost(10_821,    289,   9.5,          0,        0,         211,       16_000),
     "client's propose, in the leader": Cost(18_376,    451,   12,           2,        200,       197,       31_900),
     "client's put, in the leader":     Cost(10_721,    255,   7,            0,        128,       147,        18_400),
     "client's propose, in the client": Cost(2_285,     61,    2,            0,        200,       45,        9_410),

@@ -170,6 +170,7 @@ PEER_MESSAGES: list[peer_messages.PeerMessage] = [
     peer_messages.MemberStatus(
         1, False, deploy=peer_messages.DeployStatus(program="next", is_standby=True, answered=0)
     ),
+    peer_messages.MemberStatus(1, False, readiness=peer_messages.MemberReadiness.CATCHING_UP, progress_index=7),
     peer_messages.RelayedRequest(5, "client", requests.ReadIndex(1)),
     peer_messages.RelayedReply(5, requests.Done(1, 9)),
     peer_messages.TunnelState(5, is_closed=True),

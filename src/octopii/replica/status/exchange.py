@@ -93,5 +93,5 @@ class StatusExchange(msgspec.Struct):
             waits_ms=self.health.reported,
             diagnosis=self.node.availability.diagnosis,
             readiness=self.readiness.own,
-            reached_index=self.core.pipeline.reached_index,
+            progress_index=self.core.pipeline.progress_index,
         )
