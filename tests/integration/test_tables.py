@@ -133,6 +133,9 @@ def test_log_of_another_apsw_is_replayed_with_the_same_rows(tmp_path):
     settings = "compact_interval = 3600"  # or a compaction could come between the checkpoint and the kill
     with open_depots(tmp_path, 1, settings, variables={"PYTHONPATH": other_sqlite()}) as depots:
         deliver(depots, "before")
+        with depots.client() as client:
+            while client.call(Depot.contents).due:  # one compaction in five fails, and the next would come in an hour
+                client.compact()
         before = contents_at(depots)
         wait_for_checkpoint(depots)
         depots.kill()
