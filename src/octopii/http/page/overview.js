@@ -11,10 +11,11 @@ const newestApplied = status => Math.max(...Object.values(status.members).map(me
 function members(status) {
   // Under load, every member lacks the newest entries. So it is late only if it lacks some of an earlier sample.
   const end = samples.length > 1 ? newestApplied(samples[Math.max(0, samples.length - 1 - LATE_SAMPLES)]) : 0;
+  const newest = newestApplied(status);
   return Object.entries(status.members).map(([id, member]) => {
     const away = !member.connected, silent = member.readiness === "silent";
-    const lag = away ? member.lag ?? 0 : newestApplied(status) - member.applied_index;
-    const isUnheard = silent && !member.applied_index;
+    const lag = away ? member.lag ?? 0 : newest - member.applied_index;
+    const isUnheard = silent && !member.applied_index; // its index is unknown, not 0
     const late = !away && !isUnheard && !standsBy(status, member) && lag > 0 && member.applied_index < end;
     const halted = !away && Boolean(member.halted_at), sick = member.fitness === "sick";
     return {
@@ -37,7 +38,7 @@ function describeRollout(status, all) {
   const running = all.filter(member => member.program === active).length;
   if (state === "waiting" || !running) return ["The deploy waits", `No member with the active program ${active} answers.`];
   if (next && next !== active) return ["Switching the program", `Commands wait while ${next} loads the state.`];
-  const awaited = all.filter(member => member.away || describeTrouble(member));
+  const awaited = all.filter(hasTrouble);
   const rest = awaited.length ? `${subject(awaited, "is", "are")} not ready. ${HOLD_BACK}` : "All nodes are ready, and standbys pass their calls on.";
   return ["A deploy is in progress", `The active program ${active} runs on ${running} of ${all.length} nodes. ${rest}`];
 }
@@ -93,6 +94,8 @@ function describeTrouble(member) {
   if (member.late) return behind;
   return member.silent ? "silent" : member.unready ? "not ready" : "";
 }
+
+const hasTrouble = member => member.away || describeTrouble(member) !== "";
 
 function row(member) {
   const place = [member.address];
@@ -202,7 +205,7 @@ function showOverview() {
   }
   const all = members(status), [headline, summary] = describe(status, all);
   const warnings = Object.entries(status.warnings).filter(([key]) => !(status.cluster_halted && ["apply", "deploy"].includes(key)));
-  const isWell = !warnings.length && !jobWarnings().length && all.every(member => !(member.away || describeTrouble(member))) && status.leader;
+  const isWell = !warnings.length && !jobWarnings().length && !all.some(hasTrouble) && status.leader;
   if (!$("overview").hidden) document.title = `${isWell ? "" : "⚠ "}${headline} · Octopii`;
   patch($("headline"), [new Text(headline)]);
   patch($("summary"), [new Text(summary)]);
