@@ -50,9 +50,9 @@ toc_object_entries_show_parents = "hide"
 
 # Pages outside this directory that the site contains; each has a page here that includes it.
 INCLUDED = {
-    "ARCHITECTURE.md": "architecture.md",
+    "ARCHITECTURE.md": "internals/architecture.md",
     "CHANGELOG.md": "changes.md",
-    "CONTRIBUTING.md": "contributing.md",
+    "CONTRIBUTING.md": "internals/contributing.md",
     "bench/README.md": "benchmark-programs.md",
     "examples/metering/README.md": "example-project.md",
 }
@@ -66,10 +66,11 @@ SIGNATURE_REPAIRS = {
 }
 
 
-def _link_included_pages(_app: Sphinx, _page: str, source: list[str]) -> None:
+def _link_included_pages(_app: Sphinx, page: str, source: list[str]) -> None:
     """Let links to pages outside this directory lead to their place in the site."""
-    for path, page in INCLUDED.items():
-        source[0] = source[0].replace(f"](../{path}", f"]({page}")
+    up = "../" * page.count("/")
+    for path, place in INCLUDED.items():
+        source[0] = source[0].replace(f"]({up}../{path}", f"]({up}{place}")
 
 
 def _link_from_included_pages(_app: Sphinx, _path: Path, _page: str, source: list[str]) -> None:

@@ -2,7 +2,7 @@
 
     python -m tests.applications [APPLICATION ...]
 
-docs/applications.md has the results. The output of each run stays in build/applications.
+docs/internals/applications.md has the results. The output of each run stays in build/applications.
 
 - Migrations run on an SQLite file and on three nodes. Afterwards, each table has to have the same definition, indexes
   and number of rows in both. Optuna starts from a database of its release 0.9, and JupyterHub from a few tables that
@@ -42,7 +42,7 @@ from tests.django.foreign_suites import MIN_SHARE, download, read_outcomes
 ROOT = Path(__file__).resolve().parents[2]
 OUTPUT = ROOT / "build" / "applications"
 SOURCES = Path(sys.prefix) / "sources"
-MANUAL = ROOT / "docs" / "applications.md"
+MANUAL = ROOT / "docs" / "internals" / "applications.md"
 SQLITE, OCTOPII = "django.db.backends.sqlite3", "octopii.django.db"
 
 MAX_RUN_SECONDS = 1800

@@ -90,7 +90,7 @@ def run_readme(environment: Path) -> None:
     """Run the commands and programs of the README, and then use the demo and each extra."""
     client, election, _django_settings = blocks("README.md", "py")
     (with_sqlalchemy,) = [text for text in blocks("docs/sql.md", "python") if "sql.enqueue(session" in text]
-    (with_functions,) = [text for text in blocks("docs/sql-reference.md", "python") if "sql_functions" in text]
+    (with_functions,) = [text for text in blocks("docs/sql.md", "python") if "sql_functions" in text]
     script = script_from_page(
         "README.md",
         "set +x",

@@ -38,7 +38,7 @@ def blocks(page: str, section: str, language: str) -> list[str]:
 def settings_of(kind: str) -> str:
     """Return the settings file of host 1, which has a member list unless the kind is "fixed ids"."""
     if kind == "fixed ids":
-        (text,) = blocks("operations-reference", "Nodes with fixed ids", "toml")
+        (text,) = blocks("other-ways", "Nodes with fixed ids", "toml")
     else:
         (text,) = blocks("operations", "Deploy three nodes", "toml")
     return text

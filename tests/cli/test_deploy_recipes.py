@@ -125,12 +125,12 @@ def test_a_cluster_without_its_old_code_recovers(shop, page, section, first_orde
 def test_a_class_is_added_named_and_renamed(shop):
     """Each of the three deploys keeps the keys and the state."""
     start(shop)
-    restart_with_the_command_of(shop, "deploy-reference", "Add a class or SQL")
+    restart_with_the_command_of(shop, "deploy", "Add a class or SQL")
     assert order(shop) == 50
     restart_with_the_command_of(shop, "deploy", "What counts as a program")
     assert {each["active_program"] for each in deploys(shop)} == {"shop-1.5"}
     for directory in (shop.directory, *shop.directory.glob("host-*")):
         (directory / "inventory.py").write_text(INVENTORY.format(limit=100).replace("Inventory", "Stock"))
-    restart_with_the_command_of(shop, "deploy-reference", "Rename your class")
+    restart_with_the_command_of(shop, "deploy", "Rename your class")
     assert order(shop, "Stock") == 100
     assert shop.run("kv", "get", "colour").strip() == b"green"

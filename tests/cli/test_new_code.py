@@ -1,4 +1,4 @@
-"""The procedure of docs/deploy-with-a-pause.md, with real processes and callers that do not retry."""
+"""The procedure of docs/other-ways.md, with real processes and callers that do not retry."""
 
 import json
 import signal
@@ -46,7 +46,7 @@ def ready_nodes(servers):
 @pytest.mark.parametrize("servers", [3], indirect=True)
 def test_commands_change_at_one_index_and_callers_only_wait(servers):
     """One node is killed instead of stopped. A lock is held throughout."""
-    (block,) = [each for each in BLOCKS if each.page == "docs/deploy-with-a-pause.md" and "deploy pause" in each.text]
+    (block,) = [each for each in BLOCKS if each.page == "docs/other-ways.md" and "deploy pause" in each.text]
     pause, resume = ([*line.split()[1:], "--cluster", servers.cluster] for line in block.commands)
     totals, is_done = [], threading.Event()
 

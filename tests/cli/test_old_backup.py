@@ -75,32 +75,32 @@ def backup(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def rehearse(backup: Path, directory: Path) -> tuple[str, str]:
     """Run the page's rehearsal, and return its output and its errors."""
-    (command,) = blocks("backups-reference", SECTION, "sh")
+    (command,) = blocks("backups", SECTION, "sh")
     ran = octopii(*shlex.split(command.replace("/backup/oldest", str(backup)))[1:], cwd=directory)
     return ran.stdout.decode(), ran.stderr.decode()
 
 
 def test_a_migration_without_the_default_is_refused_with_the_remedy(backup: Path, tmp_path: Path) -> None:
     """The rehearsal and the restore both name the missing field and the section."""
-    (migration,) = blocks("backups-reference", SECTION, "py")
+    (migration,) = blocks("backups", SECTION, "py")
     write_club(tmp_path, migration.replace(", False)", ")"))
     (address,) = free_addresses(1)
     options = ["--members", address, "--bind", address, "--state-machine", "club:Club", "--restore", backup]
     for error in (rehearse(backup, tmp_path)[1], octopii("serve", *options, cwd=tmp_path).stderr.decode()):
         assert "raised KeyError: 'is_vip'. A snapshot lacks the fields" in error
-        assert f"'{SECTION}' in docs/backups-reference.md" in error
+        assert f"'{SECTION}' in docs/backups.md" in error
 
 
 def test_an_old_backup_is_restored_once_its_migration_has_defaults(backup: Path, tmp_path: Path) -> None:
     """The rehearsal and the restored cluster have the same level."""
-    write_club(tmp_path, *blocks("backups-reference", SECTION, "py"))
+    write_club(tmp_path, *blocks("backups", SECTION, "py"))
     assert json.loads(rehearse(backup, tmp_path)[0])["customers"]["1"]["level"] == "bronze"
     assert b"bronze" in call_a_new_node(tmp_path, "--restore", backup, calls=[["call", "club:Club.level"]])
 
 
 def test_a_renamed_member_arrives_under_its_earlier_name(backup: Path, tmp_path: Path) -> None:
     """So the migration has to translate that name."""
-    (migration,) = blocks("backups-reference", SECTION, "py")
+    (migration,) = blocks("backups", SECTION, "py")
     write_club(tmp_path, migration, role="PATRON")
     assert "cannot hold 'MEMBER'" in rehearse(backup, tmp_path)[1]
 

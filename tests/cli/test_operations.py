@@ -60,7 +60,7 @@ def test_three_nodes_are_deployed_with_tls(deployment: Deployment) -> None:
         for text in (deployment.run("status").decode(), *blocks("monitoring", "", "text"))
     )
     assert printed == shown
-    through_one = deployment.follow("operations-reference", "One address for the cluster")
+    through_one = deployment.follow("operations", "One address for the cluster")
     assert [deployment.addresses[host] in through_one for host in (1, 2, 3)] == [True] * 3
     cluster = deployment.environment["OCTOPII_CLUSTER"]
     plain = invoke("query", "--cluster", cluster, "--timeout", 2, "GET colour")
@@ -78,7 +78,7 @@ def test_planned_work_goes_by_the_recipes(deployment: Deployment) -> None:
     for section in ("", "Issue a certificate", "Revoke a certificate"):
         deployment.follow("security", section)
     deployment.run("snapshot", "create", "--every-node")
-    deployment.follow("operations-reference", "Move a host")
+    deployment.follow("operations", "Move a host")
     # Node 3 listens, but it may not have reached a leader yet.
     wait_until(
         lambda: json.loads(deployment.run("member", "list", "--json"))[2]["address"] == deployment.addresses[4],
@@ -141,7 +141,7 @@ def test_tls_is_turned_on_in_a_running_cluster(tmp_path: Path, certificates: Pat
 
         for path, text in with_tls.items():
             path.write_text(text)
-        deployment.follow("security-reference", "Turn TLS on")
+        deployment.follow("security", "Turn TLS on")
         deployment.wait_until_all_ready()
         assert deployment.run("query", "GET colour") == b"blue"
         deployment.run("propose", "--idempotency-key", "first", "SET colour green")
@@ -153,7 +153,7 @@ def test_the_authority_is_rotated(deployment: Deployment) -> None:
     old, new = (deployment.directory / name for name in ("certs", "new-certs"))
     deployment.run("certs", "issue", "client-lost")
     deployment.run("certs", "revoke", "client-lost")
-    deployment.follow("security-reference", "Rotate the CA")
+    deployment.follow("security", "Rotate the CA")
 
     def trust(authorities: Path) -> None:
         for place in (old, *deployment.directory.glob("host-*")):
@@ -285,7 +285,7 @@ def test_a_member_list_grows_and_shrinks(deployment: Deployment) -> None:
     settings.write_text(re.sub(r"members = .*", f"members = {json.dumps(names)}", settings.read_text()))
     deployment.follow("operations", "Add a node")
     assert [address for _, address in deployment.voters()] == names
-    remove, take_back = blocks("operations-reference", "Remove a node", "sh")
+    remove, take_back = blocks("operations", "Remove a node", "sh")
     deployment.type(remove)
     wait_until(lambda: [address for _, address in deployment.voters()] == names[:3])
     deployment.type(take_back)
@@ -297,7 +297,7 @@ def test_a_node_is_replaced(deployment: Deployment) -> None:
     """The recipe replaces node 3, which is dead, by node 4."""
     deployment.servers[3].close()
     deployment.start(4)
-    deployment.follow("operations-reference", "Replace a fixed id")
+    deployment.follow("other-ways", "Replace a fixed id")
     members = json.loads(deployment.run("member", "list", "--json"))
     assert [(member["id"], member["role"]) for member in members] == [(1, "voter"), (2, "voter"), (4, "voter")]
     deployment.servers[2].close()  # the new node is half of what is left of the majority
@@ -311,7 +311,7 @@ def test_a_node_is_added_and_another_one_leaves(deployment: Deployment) -> None:
     Then node 4 is lost, and is removed too.
     """
     deployment.start(4)
-    add, leave, remove = blocks("operations-reference", "Add and remove fixed ids", "sh")
+    add, leave, remove = blocks("other-ways", "Add and remove fixed ids", "sh")
     deployment.type(add + leave)
     members = json.loads(deployment.run("member", "list", "--json"))
     assert [(member["id"], member["role"]) for member in members] == [(1, "voter"), (2, "voter"), (4, "voter")]
@@ -368,7 +368,7 @@ def test_a_disk_snapshot_is_restored(deployment: Deployment) -> None:
     deployment.control(1, "start")
     deployment.run("propose", "SET colour red")
     before = json.loads(deployment.run("kv", "put", "size", "large", "--json"))["revision"]
-    deployment.follow("backups-reference", "Export a disk snapshot")
+    deployment.follow("backups", "Export a disk snapshot")
     restore(deployment, "monday.snapshot")
     assert deployment.run("query", "GET colour") == b"green"
     assert json.loads(deployment.run("kv", "put", "size", "small", "--json"))["revision"] > before

@@ -34,7 +34,7 @@ EXCEPTIONS = {
     "aggregation.tests.AggregateTestCase.test_string_agg_order_by_is_not_supported",
     "db_functions.test_uuid.TestUUID.test_uuid7_unsupported",
 }
-"""docs/testing.md lists them."""
+"""docs/internals/testing.md lists them."""
 
 NEED_ROW_LOCKS = [
     # A writer waits for the turn, also if it wants another row, or has `nowait` or `skip_locked`.
@@ -44,7 +44,8 @@ NEED_ROW_LOCKS = [
     "select_for_update.tests.SelectForUpdateTests.test_skip_locked_skips_locked_rows",
     "select_for_update.tests.SelectForUpdateTests.test_for_update_after_from",  # looks for the syntax
 ]
-"""Of the tests that Django skips on SQLite, because it has no `select_for_update()`. docs/testing.md counts them."""
+"""Of the tests that Django skips on SQLite, because it has no `select_for_update()`.
+docs/internals/testing.md counts them."""
 
 
 def passing(tests, engine, left_out, apps=APPS):

@@ -23,15 +23,11 @@ NOT_RUN = {
 }
 """How such a command begins, and the reason. `tests/manual/test_code_blocks.py` checks what can be checked."""
 
-IN_ONE_PROCESS = tuple(
-    f"docs/{name}.md" for name in ("jobs", "jobs-reference", "workers", "keys", "coordination", "status")
-)
+IN_ONE_PROCESS = tuple(f"docs/{name}.md" for name in ("jobs", "workers", "keys", "coordination", "status"))
 """The pages whose `py` blocks continue each other. `tests/manual/test_manual_pages.py` runs them."""
 
-RECIPES = (
-    *(f"docs/{name}{part}.md" for name in ("operations", "security", "backups") for part in ("", "-reference")),
-    "docs/monitoring.md",
-    "docs/halted-node.md",
+RECIPES = tuple(
+    f"docs/{name}.md" for name in ("operations", "security", "backups", "monitoring", "halted-node", "other-ways")
 )
 """The pages about a cluster on three hosts. `tests/cli/test_operations.py` runs their commands."""
 
@@ -83,5 +79,5 @@ def can_run(command: str) -> bool:
 
 def runs_in_a_shell(block: Block) -> bool:
     """Whether `tests/integration/test_shell_blocks.py` runs it. The pages in `own_tests` need more than a shell."""
-    own_tests = (*RECIPES, "docs/data.md", "docs/deploy.md", "docs/deploy-reference.md", "docs/django.md")
+    own_tests = (*RECIPES, "docs/data.md", "docs/deploy.md", "docs/django.md")
     return block.page not in (*own_tests, PROJECT_README) and any(map(can_run, block.commands))

@@ -43,7 +43,7 @@ TESTED_BY = {
     "examples/metering/README.md": {"ruff check": "test_the_project_passes_its_own_checks"}
     | dict.fromkeys(("octopii dev", "curl", "octopii sql"), "test_the_project_runs_as_its_readme_says"),
     "docs/guide.md": {"banned-api": "test_the_guide_s_lines_for_ruff_find_mistakes_only_in_the_class"},
-    "docs/sql-reference.md": {
+    "docs/sql.md": {
         "def create_metadata_engine": "test_airflow_hooks_of_the_manual_ignore_the_url_of_the_file",
         "import peewee": "test_libraries_of_the_manual_write_to_the_cluster",
     },
@@ -81,11 +81,8 @@ TESTED_BY = {
         "test_a_backup_is_restored",
     )
     | {"/backup/survivor": "test_a_new_cluster_continues_with_the_data_of_the_last_node"}
-    | {"/backup/archived": "test_an_archive_that_is_newer_than_the_last_node_is_chosen"},
-    "docs/backups-reference.md": {
-        "copy-of-node-1": "test_a_disk_snapshot_is_restored",
-        "before.db": "test_lost_rows_are_copied_from_a_file",
-    }
+    | {"/backup/archived": "test_an_archive_that_is_newer_than_the_last_node_is_chosen"}
+    | {"copy-of-node-1": "test_a_disk_snapshot_is_restored", "before.db": "test_lost_rows_are_copied_from_a_file"}
     | dict.fromkeys(("is_vip", "club:Club"), "test_an_old_backup_is_restored_once_its_migration_has_defaults"),
     "docs/data.md": {".import": "test_a_table_is_filled_from_a_file"}
     | dict.fromkeys(("octopii history", "--until", "Shop.correct"), "test_a_wrong_value_is_traced_and_corrected")
@@ -105,8 +102,6 @@ TESTED_BY = {
     },
     "docs/jobs.md": {
         "oldest  workers": "test_the_page_on_jobs",
-    },
-    "docs/jobs-reference.md": {
         "raise Retry": "test_the_task_of_the_manual_decides_about_its_retries",
     },
     "docs/kubernetes.md": dict.fromkeys(("issuerRef", "modules:"), "test_the_commands_of_the_page_work"),
@@ -118,13 +113,14 @@ TESTED_BY = {
         "4   10.0.0.3:5001": "test_a_lost_disk_and_a_lost_host_are_replaced",
         "--cacert certs/": "test_another_supervisor_waits_until_a_node_is_ready",
         "member remove 10.": "test_a_lost_disk_and_a_lost_host_are_replaced",
-    },
-    "docs/operations-reference.md": {
         "sed -i": "test_planned_work_goes_by_the_recipes",
         "status --cluster": "test_three_nodes_are_deployed_with_tls",
         "issue node-4": "test_planned_work_goes_by_the_recipes",
         "member set 10.0.0.1:5001,10.0.0.2:5001,10.0.0.3:5001\n": "test_a_member_list_grows_and_shrinks",
         ",10.0.0.4:5001": "test_a_member_list_grows_and_shrinks",
+    },
+    "docs/other-ways.md": {
+        "deploy pause": "test_commands_change_at_one_index_and_callers_only_wait",
         "[peers]": "test_the_settings_file_is_one",
         "member replace": "test_a_node_is_replaced",
         "member add": "test_a_node_is_added_and_another_one_leaves",
@@ -166,9 +162,8 @@ TESTED_BY = {
     )
     | {"before.snap": "test_a_rehearsal_on_a_backup_shows_the_migrated_state"}
     | {"1\ncp previous/": "test_a_cluster_without_its_old_code_recovers"}
-    | {"--program": "test_a_class_is_added_named_and_renamed"},
-    "docs/deploy-reference.md": dict.fromkeys(
-        ("--state-machine inventory:Inventory\n", "--renamed-from"),
+    | dict.fromkeys(
+        ("--program", "--state-machine inventory:Inventory\n", "--renamed-from"),
         "test_a_class_is_added_named_and_renamed",
     ),
     "docs/index.md": {"# flags.py": "test_the_parts_of_web_applications_work"},
@@ -177,13 +172,13 @@ TESTED_BY = {
         "revoke node-3": "test_a_leaked_key_is_replaced_and_expired_certificates_are_renewed",
         "certs renew": "test_a_leaked_key_is_replaced_and_expired_certificates_are_renewed",
     }
-    | dict.fromkeys(("certs show", "node-9", "revoke client-web"), "test_planned_work_goes_by_the_recipes"),
-    "docs/security-reference.md": {
+    | dict.fromkeys(("certs show", "node-9", "revoke client-web"), "test_planned_work_goes_by_the_recipes")
+    | {
         "tls_clients =": "test_the_settings_for_another_authority_are_valid",
         "--no-block": "test_tls_is_turned_on_in_a_running_cluster",
         "both.pem": "test_the_authority_is_rotated",
     },
-    "docs/simulation.md": {
+    "docs/internals/simulation.md": {
         "seed 0, profile": "test_the_story_in_the_page_on_simulation_is_such_as_its_program_tells",
     },
     "docs/tables.md": {"CREATE TABLE new_orders": "test_scripts_in_files_replace_a_table"},
@@ -283,5 +278,5 @@ def test_the_readme_has_the_settings_of_the_page_on_django() -> None:
 def test_the_settings_for_another_authority_are_valid() -> None:
     """A node with TLS accepts them."""
     files = "".join(f'tls_{name}_file = "{name}.pem"\n' for name in ("ca", "certificate", "key"))
-    config = Config.from_toml(files + blocks("docs/security-reference.md", "toml")[0])
+    config = Config.from_toml(files + blocks("docs/security.md", "toml")[0])
     assert (list(config.tls_node_names), config.tls_clients["app.shop"]) == (["*.octopii.shop.svc"], "write")

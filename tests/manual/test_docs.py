@@ -30,7 +30,7 @@ MAX_TRAPS = 10
 
 _LINK = re.compile(r"\]\(([^)#]*)(?:#([^)]*))?\)")
 
-_FIRST_SIMULATION = blocks("docs/simulation.md", "python")[0]  # has a test of its own
+_FIRST_SIMULATION = blocks("docs/internals/simulation.md", "python")[0]  # has a test of its own
 PROGRAMS = {
     str(block): block.text for block in BLOCKS if block.language == "python" and block.text != _FIRST_SIMULATION
 }
@@ -57,7 +57,7 @@ def test_the_code_in_the_documents_runs(place: str, tmp_path: Path) -> None:
 @pytest.mark.integration
 def test_the_story_in_the_page_on_simulation_is_such_as_its_program_tells(tmp_path: Path) -> None:
     """The program prints the same lines in the same order, except for numbers and names, and nothing else."""
-    page = (ROOT / "docs/simulation.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/internals/simulation.md").read_text(encoding="utf-8")
     (tmp_path / "program.py").write_text(_FIRST_SIMULATION, encoding="utf-8")
     ran = subprocess.run(
         [sys.executable, "-W", "error", "program.py"],
@@ -130,7 +130,7 @@ def test_the_table_of_status_fields_is_complete(octopii_cluster):
 
 
 def test_a_backup_can_be_read_as_its_page_describes(octopii_cluster, tmp_path):
-    """Header, manifest and blocks lead to a key, with the names and the order of docs/snapshot-format.md."""
+    """Header, manifest and blocks lead to a key, with the names and the order of docs/internals/snapshot-format.md."""
     cluster = octopii_cluster(nodes=1)
     revision = cluster.client.kv.put("colour", "green")
     assert invoke("snapshot", "save", "--cluster", cluster.addresses[1], tmp_path / "backup").returncode == 0
@@ -138,7 +138,7 @@ def test_a_backup_can_be_read_as_its_page_describes(octopii_cluster, tmp_path):
     magic, version, length, checksum = struct.unpack_from("<8sIIQ", data)
     encoded, payload = data[24 : 24 + length], data[24 + length :]
     assert (magic, version, checksum) == (b"octosnap", 1, xxhash.xxh3_64_intdigest(encoded))
-    manifest = dict(zip(_row_names("docs/snapshot-format.md"), msgspec.msgpack.decode(encoded), strict=True))
+    manifest = dict(zip(_row_names("docs/internals/snapshot-format.md"), msgspec.msgpack.decode(encoded), strict=True))
     assert (manifest["size"], manifest["checksum"]) == (len(payload), xxhash.xxh3_64_intdigest(payload))
     rest = payload[manifest["state_size"] :][: manifest["store_size"]].removeprefix(b"OMSB\1\0\7\0store/1")
     values = []
@@ -205,7 +205,7 @@ def test_the_folder_of_the_manual_leads_to_the_overview() -> None:
     assert ("index.md", "") in _LINK.findall((ROOT / "docs/README.md").read_text(encoding="utf-8"))
 
 
-@pytest.mark.parametrize("document", ["ARCHITECTURE.md", "docs/where-to-change.md"])
+@pytest.mark.parametrize("document", ["ARCHITECTURE.md", "docs/internals/where-to-change.md"])
 def test_the_walk_through_the_tree_names_only_what_is_there(document: str) -> None:
     """Every `folder/file.py` on the page exists."""
     named = set(re.findall(r"`([\w/]+\.py)`", (ROOT / document).read_text(encoding="utf-8")))

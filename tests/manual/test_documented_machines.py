@@ -51,7 +51,7 @@ def find_classes():
 
 
 CLASSES = find_classes()
-(BROKEN_ON_PURPOSE,) = [place for place in CLASSES if place.startswith("docs/simulation.md")]
+(BROKEN_ON_PURPOSE,) = [place for place in CLASSES if place.startswith("docs/internals/simulation.md")]
 
 
 @pytest.fixture

@@ -234,7 +234,7 @@ def test_lost_rows_are_copied_from_a_file(octopii_cluster, tmp_path, monkeypatch
     cluster = octopii_cluster(sql.SqliteStateMachine, nodes=1)
     monkeypatch.setenv("OCTOPII_CLUSTER", cluster.addresses[1])
     monkeypatch.chdir(tmp_path)
-    (program,) = (each for each in blocks("docs/backups-reference.md", "py") if "import sqlite3" in each)
+    (program,) = (each for each in blocks("docs/backups.md", "py") if "import sqlite3" in each)
     db = sql.connect(cluster.client, autocommit=True)
     db.execute("CREATE TABLE orders (id INTEGER PRIMARY KEY, item TEXT)")
     db.execute("INSERT INTO orders VALUES (2, 'oil'), (3, 'tea'), (4, 'rice')")

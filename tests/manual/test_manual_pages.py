@@ -79,7 +79,6 @@ def test_the_page_on_jobs(cluster, type_page, monkeypatch):
     client = cluster.client
     with BlockingWorker(client, mailer):
         names = type_page("docs/jobs.md", payments=mock.Mock(), resize=mock.Mock())
-        names = type_page("docs/jobs-reference.md", **names)
         wait_until(lambda: not client.jobs.list(queue="mail", state="queued"))
         scheduled = [names[name] for name in ("take_sample", "say_good_morning", "refresh_prices")]
         with BlockingWorker(client, module_of("docs/jobs.md", "reports", "def nightly_report"), *scheduled):
@@ -180,7 +179,7 @@ def test_lottery_of_the_guide_stores_the_local_date():
 
 def test_observer_of_the_page_on_clients_gets_the_current_result(octopii_cluster):
     """It needs no command for that."""
-    settings = module_of("docs/clients-reference.md", "settings", "class Settings")
+    settings = module_of("docs/clients.md", "settings", "class Settings")
     cluster = octopii_cluster(settings.Settings, nodes=1)
     pool = mock.Mock(**{"resize.side_effect": InterruptedError})
 

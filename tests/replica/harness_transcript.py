@@ -2,7 +2,7 @@
 
 The output of a command begins with its events. Each stands between the entries before and after it:
 
-    e2 by 1: batch of A         node 1, as leader, sends a new log entry with these items (docs/wire-format.md)
+    e2 by 1: batch of A         node 1, as leader, sends a new entry with these items (docs/internals/wire-format.md)
     e2 is lost                  another leader has logged something else in its place
     snapshot of e2 to 3         the leader offers node 3 a snapshot of the state after this entry
     A gets 100                  a call ends

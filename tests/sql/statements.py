@@ -217,7 +217,7 @@ REFUSED = [
     "DELETE FROM sqlite_stat1",
     "INSERT INTO person (id) VALUES (9223372036854775807)",
 ]
-"""Each of these is refused, and docs/sql-reference.md says why."""
+"""Each of these is refused, and docs/sql.md says why."""
 
 ACCEPTED = [
     *SCHEMA, *PEOPLE, *ITEMS, *DATES, *RANDOM, *WITHOUT_ORDER, *FLOATS, *INTEGERS, *TEXT, *JSON, *WRITES, *QUERIES,

@@ -293,7 +293,7 @@ def test_libraries_of_the_manual_write_to_the_cluster(cluster, count):
 
     pytest.importorskip("peewee")
     names = {}
-    exec(blocks("docs/sql-reference.md", "py")[1].replace("10.0.0.1:5001,10.0.0.2:5001", cluster.addresses[1]), names)
+    exec(blocks("docs/sql.md", "py")[1].replace("10.0.0.1:5001,10.0.0.2:5001", cluster.addresses[1]), names)
     asyncio.run(insert())
     with closing(names["tables"]) as tables, names["models"] as models:
         tables["payment"].insert({"amount": 1})
@@ -310,7 +310,7 @@ def test_airflow_hooks_of_the_manual_ignore_the_url_of_the_file(cluster, count):
         await engine.dispose()
 
     hooks = {}
-    exec(blocks("docs/sql-reference.md", "py")[0].replace("10.0.0.1,10.0.0.2:5001", cluster.addresses[1]), hooks)
+    exec(blocks("docs/sql.md", "py")[0].replace("10.0.0.1,10.0.0.2:5001", cluster.addresses[1]), hooks)
     asyncio.run(insert(hooks["create_async_metadata_engine"]("sqlite://", connect_args={})))
     engine = hooks["create_metadata_engine"]("sqlite://", engine_args={}, connect_args={})
     with engine.begin() as connection:

@@ -1,4 +1,4 @@
-"""Reads a closed log according to `docs/on-disk-format.md`. It shares no code with the package."""
+"""Reads a closed log according to `docs/internals/on-disk-format.md`. It shares no code with the package."""
 
 import struct
 from collections import defaultdict, namedtuple

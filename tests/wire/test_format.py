@@ -1,4 +1,4 @@
-"""The bytes of protocol version 1 do not change, and docs/wire-format.md describes them correctly."""
+"""The bytes of protocol version 1 do not change, and docs/internals/wire-format.md describes them correctly."""
 
 import re
 from pathlib import Path
@@ -31,7 +31,7 @@ from tests.wire.samples import DECODERS
 HERE = Path(__file__).parent
 GOLDEN = HERE / "format_v1.txt"
 RELEASED = HERE / "format_1.0.txt"  # what 1.0 sends; it never changes
-PAGE = (HERE.parent.parent / "docs" / "wire-format.md").read_text()
+PAGE = (HERE.parent.parent / "docs" / "internals" / "wire-format.md").read_text()
 
 
 def golden_lines() -> list[str]:

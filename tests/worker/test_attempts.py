@@ -196,7 +196,7 @@ def test_the_delay_of_a_plain_retry_grows():
 def test_the_task_of_the_manual_gives_up():
     """It sees how often it was postponed."""
     names = {"fetch": lambda _: types.SimpleNamespace(status=429), "__name__": "accounts"}
-    exec(next(block for block in blocks("docs/jobs-reference.md", "py") if "raise Retry" in block), names)
+    exec(next(block for block in blocks("docs/jobs.md", "py") if "raise Retry" in block), names)
     arguments = names["import_account"]._message(("acme",), {}).arguments
     outcomes = [attempt(names["import_account"], arguments=arguments, attempt=n + 1, postponements=n) for n in (19, 20)]
     assert [each.state for each in outcomes] == ["delayed", "failed"]
@@ -217,7 +217,7 @@ def test_the_task_of_the_manual_decides_about_its_retries():
     """Each status of the partner has its outcome."""
     statuses = [429, 404, 200]
     names = {"fetch": lambda _: types.SimpleNamespace(status=statuses.pop(0)), "__name__": "accounts"}
-    exec(next(block for block in blocks("docs/jobs-reference.md", "py") if "raise Retry" in block), names)
+    exec(next(block for block in blocks("docs/jobs.md", "py") if "raise Retry" in block), names)
     arguments = names["import_account"]._message(("acme",), {}).arguments
     outcomes = [attempt(names["import_account"], arguments=arguments) for _ in range(3)]
     assert [(each.state, each.is_postponed) for each in outcomes] == [

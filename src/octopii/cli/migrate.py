@@ -46,5 +46,5 @@ def migrate(
             listed = textwrap.shorten(", ".join(map(repr, sorted(names))), _MAX_NAMES_CHARACTERS)
             print(
                 f"The node will apply typed commands again, with the stricter rules of this release: {listed}. "
-                'Keep them in the class, and read "Commands after the last snapshot" in docs/upgrade-from-0-1.md.'
+                'Keep them in the class, and read "Commands after the last snapshot" in docs/upgrade.md.'
             )

@@ -66,9 +66,7 @@ _UNUSABLE_ADDRESSES = {
 
 TlsNodeNamesOption = Annotated[
     list[str] | None,
-    typer.Option(
-        metavar="NAME,...", help="Names in the nodes' certificates of another CA; see docs/security-reference.md."
-    ),
+    typer.Option(metavar="NAME,...", help="Names in the nodes' certificates of another CA; see docs/security.md."),
 ]
 TlsClientsOption = Annotated[
     list[str] | None,

@@ -60,7 +60,7 @@ def accept_function(runner: TransactionRunner, name: str, arguments: int) -> boo
         return not replaced_built_ins(name.lower(), arguments)
     warnings.warn(  # noqa: TID251  (no release has accepted such a function without it)
         f"the function {name!r} of this program is not called: statements use the nodes' function of that name; if "
-        "yours gives other results, add it to sql_functions (see docs/sql-reference.md)",
+        "yours gives other results, add it to sql_functions (see docs/sql.md)",
         RuntimeWarning,
         stacklevel=3,
     )

@@ -1,6 +1,7 @@
-"""The bytes of a log: fragments, table slots, segment headers. docs/on-disk-format.md describes the whole format.
+"""The bytes of a log: fragments, table slots, segment headers.
 
 All integers are little-endian. Checksums are XXH3-64 in canonical (big-endian) byte order.
+docs/internals/on-disk-format.md describes the whole format.
 
 A **segment** file starts with a table of 128-byte slots, padded to whole pages. A second copy of the table follows, and
 then the blocks. Slot 0 is the segment's header. Slot n + 1 describes block n:

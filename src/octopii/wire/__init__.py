@@ -22,5 +22,5 @@ How to use a connection, from either side:
         data = read()
 
 Every decoder accepts arbitrary bytes. It returns a value within the limits, or raises a `WireError`; then close the
-connection. docs/wire-format.md describes the formats for other programs.
+connection. docs/internals/wire-format.md describes the formats for other programs.
 """

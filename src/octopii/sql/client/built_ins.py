@@ -46,7 +46,7 @@ async def require_on_nodes(runner: TransactionRunner, name: str, arguments: int)
     if -1 not in counts and not replaced_built_ins(name, arguments) <= counts:
         raise sqlite3.NotSupportedError(
             f"statements run on the nodes, so they would call SQLite's own {name}() instead of this program's: add "
-            "yours to the nodes' sql_functions, with the same number of arguments (see docs/sql-reference.md), or "
+            "yours to the nodes' sql_functions, with the same number of arguments (see docs/sql.md), or "
             "leave it out if SQLite's will do"
         )
 

@@ -53,7 +53,7 @@ def check_apsw(error_type: type[Exception]) -> None:
         raise error_type(
             f"running SQL needs apsw 3.55 or newer, because a statement that fails in {version} can keep some of its "
             "changes; run: pip install --upgrade 'octopii[sql]'. If a cluster has data from this apsw, first deploy "
-            "the newer one with Octopii 1.8, and run REINDEX; see docs/versions.md"
+            "the newer one with Octopii 1.8, and run REINDEX; see docs/upgrade.md"
         )
 
 

@@ -1,7 +1,7 @@
 """Shapes: what the stored values of a type mean, as data that another program can read without the classes.
 
 A shape is a list of nodes. The first one is the type itself, and nodes refer to each other by position, so a type may
-contain itself. docs/snapshot-format.md lists the kinds of nodes.
+contain itself. docs/internals/snapshot-format.md lists the kinds of nodes.
 """
 
 import contextlib
