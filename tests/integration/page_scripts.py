@@ -25,7 +25,8 @@ def program(page: str, words: str) -> str:
 
 
 FILES = {
-    "inventory.py": blocks("README.md", "python")[0],
+    "warehouse.py": blocks("README.md", "python")[0],
+    "inventory.py": blocks("docs/guide.md", "python")[0],
     "next_inventory.py": "import inventory, octopii\n"
     "class Inventory(inventory.Inventory):\n"
     "    snapshot_version = 2\n"

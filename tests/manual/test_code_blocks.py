@@ -38,7 +38,7 @@ TESTED_BY = {
         "INSTALLED_APPS": "test_the_readme_has_the_settings_of_the_page_on_django",
         "kill -9 of node": "test_the_output_of_the_demo_in_the_readme_has_the_words_of_its_code",
         "client.election": "test_the_readme_s_three_processes_serve_its_client",
-        "from inventory import": "test_the_readme_s_three_processes_serve_its_client",
+        "from warehouse import": "test_the_readme_s_three_processes_serve_its_client",
     },
     "examples/metering/README.md": {"ruff check": "test_the_project_passes_its_own_checks"}
     | dict.fromkeys(("octopii dev", "curl", "octopii sql"), "test_the_project_runs_as_its_readme_says"),

@@ -25,6 +25,9 @@ from tests.support.sampling import representatives
 MAX_PATH_WORDS = 20_000
 """A newcomer can read this much in an afternoon."""
 
+MAX_MANUAL_WORDS = 63_000
+"""All pages directly in docs/ together. Nobody finds a rule in a longer manual."""
+
 MAX_TRAPS = 10
 """A longer list warns of nothing."""
 
@@ -176,7 +179,13 @@ def test_the_path_to_production_is_short() -> None:
     """Its pages count as a whole, with their code and tables."""
     pages = _pages_of_the_path("README.md")
     words = {page: len((ROOT / f"docs/{page}.md").read_text(encoding="utf-8").split()) for page in pages}
-    assert 0 < sum(words.values()) <= MAX_PATH_WORDS, f"move a topic to a reference page: {words}"
+    assert 0 < sum(words.values()) <= MAX_PATH_WORDS, f"see 'Writing' in CONTRIBUTING.md: {words}"
+
+
+def test_the_manual_is_short() -> None:
+    """The API reference and the internals do not count."""
+    words = {page.stem: len(page.read_text(encoding="utf-8").split()) for page in ROOT.glob("docs/*.md")}
+    assert sum(words.values()) <= MAX_MANUAL_WORDS, f"see 'Writing' in CONTRIBUTING.md: {words}"
 
 
 def test_the_list_of_traps_is_short() -> None:
@@ -185,18 +194,19 @@ def test_the_list_of_traps_is_short() -> None:
     assert 0 < len(re.findall(r"(?m)^(?:\d+\.|-) ", section)) <= MAX_TRAPS
 
 
-def test_the_path_to_production_comes_first_in_the_navigation() -> None:
-    """The README, the overview and the first four groups of the navigation name the same pages in the same order."""
-    groups = "".join(blocks("docs/index.md", "{toctree}")[:4])
-    pages = re.findall(r"(?m)^[\w-]+$", groups)
-    assert _pages_of_the_path("docs/index.md") == pages
-    assert _pages_of_the_path("README.md") == ["index", *pages]
+def test_the_path_to_production_has_one_order() -> None:
+    """The README, the overview and the navigation agree on it."""
+    path = _pages_of_the_path("docs/index.md")
+    navigation = "".join(blocks("docs/index.md", "{toctree}")).splitlines()
+    assert [page for page in navigation if page in path] == path
+    assert _pages_of_the_path("README.md") == ["index", *path]
 
 
-def test_every_page_is_in_the_navigation() -> None:
-    """docs/index.md lists every page of docs/, so that readers find it."""
-    listed = (ROOT / "docs/index.md").read_text(encoding="utf-8").splitlines()
-    pages = {page.stem for page in ROOT.glob("docs/*.md")}
+@pytest.mark.parametrize("folder", ["docs", "docs/internals"])
+def test_every_page_is_in_the_navigation(folder: str) -> None:
+    """The index of a folder lists each of its pages, so that readers find it."""
+    listed = (ROOT / folder / "index.md").read_text(encoding="utf-8").splitlines()
+    pages = {page.stem for page in (ROOT / folder).glob("*.md")}
     assert pages - {"index", "README", *listed} == set()
 
 

@@ -126,7 +126,7 @@ def test_the_readme_s_three_processes_serve_its_client(tmp_path: Path) -> None:
     moved = to_free_ports("".join(blocks("README.md", "sh")))
     state_machine = blocks("README.md", "python")[0]
     client, election = map(moved, blocks("README.md", "py")[:2])
-    (tmp_path / "inventory.py").write_text(state_machine)
+    (tmp_path / "warehouse.py").write_text(state_machine)
     with serving([list(map(moved, command)) for command in serve_commands("README.md")], tmp_path):
         assert run(client, tmp_path).splitlines() == ["2", "2"]
         with subprocess.Popen([sys.executable, "-u", "-c", election], stdout=subprocess.PIPE) as instance:
@@ -210,7 +210,7 @@ def test_the_clients_of_the_page_on_clients_connect(
     """Its first program and its timeouts work, and so does TLS with the files that its command creates."""
     first, timeouts, tls = blocks("docs/clients.md", "py")
     names: dict[str, Any] = {"__name__": "inventory"}
-    exec(blocks("README.md", "python")[0], names)
+    exec(blocks("docs/guide.md", "python")[0], names)
     names["addresses"] = octopii_cluster(names["Inventory"], nodes=1).addresses[1]
     exec(re.sub(r'"127[^"]*"', "addresses", first), names)
     exec(timeouts.replace('"500ms"', '"60s"').replace("timeout=2", "timeout=60"), names)
