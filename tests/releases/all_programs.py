@@ -13,6 +13,7 @@ HAS_1_5 = HAS_1_4 and not programs.VERSION.startswith("1.4.")
 HAS_1_6 = HAS_1_5 and not programs.VERSION.startswith("1.5.")
 HAS_1_7 = HAS_1_6 and not programs.VERSION.startswith("1.6.")
 HAS_1_8 = HAS_1_7 and not programs.VERSION.startswith("1.7.")
+HAS_2_0 = HAS_1_8 and not programs.VERSION.startswith("1.8.")
 
 PROGRAMS = dict(programs.PROGRAMS)
 if HAS_1_2:
@@ -43,3 +44,7 @@ if HAS_1_8:
     from tests.releases import programs_1_8
 
     PROGRAMS |= programs_1_8.PROGRAMS
+if HAS_2_0:
+    from tests.releases import programs_2_0
+
+    PROGRAMS |= programs_2_0.PROGRAMS

@@ -6,7 +6,7 @@ import time
 from unittest import mock
 
 from octopii import OctopiiRuntime
-from tests.releases.all_programs import HAS_1_3, HAS_1_4, HAS_1_8
+from tests.releases.all_programs import HAS_1_3, HAS_1_4, HAS_1_8, HAS_2_0
 from tests.releases.writing import (
     CHECKPOINT_SECONDS,
     SNAPSHOT_AT_STOP,
@@ -26,6 +26,8 @@ if HAS_1_4:
     from tests.releases.programs_1_4 import AcceptedReplay, Halted, Packages, Precopy, installed_rates
 if HAS_1_8:
     from tests.releases.programs_1_8 import PrecopyWithTables
+if HAS_2_0:
+    from tests.releases.programs_2_0 import PrecopiedScripts
 
 SWITCH = "octopii.replica.deploy.decision._switch"
 FIND_PHASE = "octopii.replica.deploy.switch.find_phase"
@@ -178,3 +180,5 @@ if HAS_1_4:
     }
 if HAS_1_8:
     WRITERS["pre-copied-tables"] = functools.partial(write_precopy, PrecopyWithTables, switches=True)
+if HAS_2_0:
+    WRITERS["pre-copied-scripts"] = functools.partial(write_precopy, PrecopiedScripts, switches=True)
