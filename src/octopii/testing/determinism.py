@@ -98,6 +98,10 @@ def check_determinism(
     Text in `commands` and `queries` is encoded as UTF-8, as in a cluster. If the state machine rejects every command,
     there is nothing to compare, and a warning says so.
 
+    The runs differ in their hash seeds, random numbers and system times. Some runs also make queries between the
+    commands, read a frozen view late, or restore a snapshot after every command. By default, six child processes import
+    your module, so a class of the main program needs `other_processes=False`.
+
     - `queries`: by default they are generated. They are the commands themselves or, for a typed state machine, its
       queries with values from the commands.
     - `snapshot_every`: number of commands between snapshots. A larger number saves time if the state is large.
@@ -106,7 +110,15 @@ def check_determinism(
     - `other_processes`: False skips the runs in child processes, which need a `factory` that can be imported by name (a
       class or a function at module level). Then hash order is not checked, and the reported cause is less exact.
     - `hash_seeds`: number of hash seeds to try, each in a child process. Each halves the risk to miss a loop over a set
-      of two items.
+      of two items. The default misses such a loop in one of 16 cases; `octopii check --run` tries twelve seeds.
+
+    If a command takes, returns or stores a `datetime`, the check cannot fake `datetime.now()` for that command. It
+    still notices if the command stores the current time, but not if it only uses today's date, or compares the time
+    with a deadline.
+
+    The check finds at once that a dict, or a list of mutable items, has a different order. The members of a cluster
+    notice that only once the order affects a value or a result. They compare a hash of each typed field, which covers
+    all dict keys and values, but the order only in a list of immutable values.
 
     Raises `ValueError` for a factory that cannot be imported, `TypeError` for an invalid command, `RuntimeError` if a
     child process fails, and what the state machine raises in `snapshot`, `restore` or `compact`.

@@ -50,6 +50,17 @@ def dev(
     The application finds the node in OCTOPII_CLUSTER. When a .py or .sql file below the current directory changes, the
     node and the worker restart, and keep their data. Ctrl-C ends everything, and so does the end of the application.
 
+    A second Ctrl-C ends everything without waiting. Without a terminal, as in CI, octopii dev also ends if the node or
+    the worker fails before the first edit.
+
+    Git ignores the data in .octopii-dev. To run two projects at once, give one of them a different --bind and --http.
+    The node has no TLS, so the OCTOPII_TLS_ variables are not passed on.
+
+    After you have corrected a command that halted or blocked the node, the node replays the commands since its last
+    snapshot. It refuses that replay, and waits for the next edit, if a command that had succeeded now fails, or if an
+    SQL statement or a custom state machine returns a different result. If you intend such a change, repair only the
+    faulty command first, and make the change once the node serves again.
+
     \b
     Example:
       octopii dev --state-machine shop:Shop --worker shop -- flask run --debug
