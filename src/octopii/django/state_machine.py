@@ -100,7 +100,37 @@ _AGGREGATES: Final[dict[str, Callable[[], Any]]] = {
 
 
 class DjangoSqlite(sql.SqliteStateMachine):
-    """The state machine for a Django application: `octopii serve --state-machine octopii.django:DjangoSqlite`."""
+    r"""The state machine for a Django application: `octopii serve --state-machine octopii.django:DjangoSqlite`.
+
+    To add your own functions, give a subclass `sql_functions = [*DjangoSqlite.sql_functions, ...]`.
+
+    **Regular expressions.** `__regex` and `__iregex` find what Python's `re` finds, and also take `\pL` for a letter of
+    any script. They raise an error for lookaround, backreferences, `\N{...}`, possessive repeats, comments, the flags
+    `(?a)` and `(?x)`, more than 1,000 repeats, and a text that is too long for its pattern. A migration fails if one of
+    its constraints has such a pattern.
+
+    You can also use RE2's own syntax, such as `[[:alpha:]]`, `\Q...\E`, `(?<name>...)`, or flags other than a leading
+    `(?ims)` or `(?is:...)`. The whole pattern then follows RE2's rules: `\w`, `\d`, `\s` and `\b` know only ASCII, `$`
+    does not match before a final newline, `{,2}` is plain text, and `\12` is a character in octal.
+
+    A constraint or an index with these lookups calls the function `django_regexp`. To use a copy of such a database as
+    a file, define it as follows, where `lookup` is "__regex" or "__iregex":
+
+        connection.create_function("django_regexp", 3, lambda text, lookup, pattern: ..., deterministic=True)
+
+    REGEXP in raw SQL has the syntax of RE2. That syntax also applies to a constraint or an index that was created with
+    REGEXP, as in a file that you have moved in. Such a constraint or index gets Python's rules when a migration creates
+    it again, which happens whenever Django rebuilds the table.
+
+    **As a part of a composite.** All parts share the lock that an `atomic()` block holds. So after the block's first
+    query, a write to another part raises `OperationalError`, and so does a query in a transaction of that part. Write
+    in `transaction.on_commit` instead. With "read committed", only the statements that take the turn count, in both
+    parts.
+
+    Tests do not show this error, because each part has its own node there. Through `connection.cluster`, the parts
+    still share their keys, leases and locks, unless they differ in `TEST["NAME"]`. But each part sees only its own
+    jobs, and its own state of your classes.
+    """
 
     sql_functions = (
         *DATE_FUNCTIONS,

@@ -50,7 +50,23 @@ class Function:
 
     `arguments` is the number of arguments, or -1 for any. With `takes_context`, the function first gets a
     `FunctionContext`, and cannot be part of an index or a generated column. Raises `TypeError` or `ValueError` for
-    wrong fields.
+    wrong fields. The function replaces a built-in one with the same name and number of arguments.
+
+    The same arguments have to give the same result on every host:
+
+    - Instead of `time`, `random` or `uuid`, use `now()` and `rng` of the context.
+    - Instead of `math.sin`, `math.exp` or `**` with floats, use `portable_math`.
+    - Instead of the host's time zones, use the package `tzdata`.
+    - List the packages that your functions use, as in `sql_libraries = ["tzdata"]`, so that their versions count as
+      part of the program.
+
+    An exception fails only its statement, with an `OperationalError`. In a transaction, the message has only the
+    exception's name, because its text may differ between hosts. To choose the text, raise `sql.DataError("...")`. An
+    `OSError`, `MemoryError` or `ImportError` counts as a fault of the host, and halts the member if it is raised during
+    a commit.
+
+    Each call counts as 200 steps towards `MAX_STEPS`, so a statement of a transaction that writes can make fewer than a
+    million calls. Update a larger table in parts.
     """
 
     name: str
@@ -65,7 +81,10 @@ class Function:
 
 @dataclass(frozen=True)
 class Aggregate:
-    """An SQL aggregate. `factory`, usually a class, returns an object with `step` and `finalize` for each group."""
+    """An SQL aggregate. `factory`, usually a class, returns an object with `step` and `finalize` for each group.
+
+    Even an empty group gets a new object. The rules of `Function` apply, and an aggregate cannot be a window function.
+    """
 
     name: str
     factory: Callable[[], Accumulator]

@@ -53,7 +53,8 @@ class ReplicatedWithTables(Replicated, HasDatabase):
     """A `Replicated` class with SQL tables. A command changes its fields, rows and jobs together, or none of them.
 
     Commands and queries run SQL with `self.db`, and other programs with `octopii.sql.connect`. The class may set
-    `sql_functions` and `sql_libraries`, as a subclass of `SqliteStateMachine` does.
+    `sql_functions` and `sql_libraries`, as a subclass of `SqliteStateMachine` does. It cannot override `apply`,
+    `query`, `snapshot`, `verify_snapshot`, `restore` or `migrate`.
 
     Example::
 
@@ -67,10 +68,50 @@ class ReplicatedWithTables(Replicated, HasDatabase):
                 return self.db.execute("INSERT INTO sale (cents) VALUES (?)", (cents,)).lastrowid
 
         assert Sales().sell(250) == 1
+
+    A query with `concurrent=True` runs on another thread, also when you `observe` it, though an observer still limits
+    how often it runs. Its clock has the time of the state that it sees.
+
+    - It can use `self.db`, `self.clock`, `self.rng`, constants, and the methods, properties and queries that read no
+      field. A `cached_property` is computed anew in each call.
+    - A node runs 8 such calls at once, together with the slow reads of SQL clients. Beyond that, each method can still
+      run one, so a lookup does not wait for reports. At most `MAX_WAITING` calls of a method wait, and further ones
+      raise `Overloaded`.
+    - SQLite's own log grows while a report runs. After `MAX_WAL_GROWTH_BYTES`, the node empties it as soon as the
+      running reports have ended. A call that has begun meanwhile and is still running then begins again.
+    - Let SQL do the work. A long loop in Python competes with the commands for the GIL.
+    - A command or a plain query can call it. It then runs as a part of that method, and commands wait for it.
     """
 
     schema: ClassVar[Sequence[str]] = ()
-    """SQL scripts that create the tables. Each runs once, so change the tables by appending a script."""
+    """SQL scripts that create the tables. Each runs once, so change the tables by appending a script.
+
+    The table `octopii_schema` lists the scripts that have run. In such a script, you can still edit comments, spaces
+    and the last semicolon. Stopping a node ends a running script without harm. A script may contain:
+
+    - One BEGIN and COMMIT, and the pragmas that clients can set. A pragma such as `legacy_alter_table` ends with its
+      script.
+    - A dump of `sqlite3` or of Python's `iterdump`, of up to 8 MiB. To move an application in, prefer the output of
+      `.schema`, and then load the rows with `.import` in `octopii sql`.
+    - The date and random numbers. A script gets the time of the last command or compaction. That is at most a minute
+      old in a running cluster, and as old as the backup after a restore. An empty database has neither, and every
+      script also has to run on one. So a script can fill existing rows, but the first rows that scripts insert need
+      constants, also in place of a default, and a later backfill has to leave them out.
+    - Long statements. Each can take `MAX_STEPS`, and 1,000 more steps for each row of the database.
+
+    Temporary tables and ATTACH are refused. So are FTS3 and FTS4, because they lose hits of very common words. In a
+    script, ANALYZE always examines all rows, so run it with `octopii sql` instead.
+
+    A script that drops a table or has `PRAGMA foreign_keys=OFF` runs wholly without foreign keys, so nothing cascades.
+    It fails at its end if it leaves a row that refers to a missing one.
+
+    A deploy stops before the switch if its new scripts, taken together, lose an index or a trigger of a remaining
+    table, or leave a view, a trigger or a foreign key broken. If an index or a trigger should go, drop it by name. That
+    is not needed if its column is gone, or if another index or a constraint does its work. Constraints such as UNIQUE
+    are not compared, because a copy of the table is the way to remove them. A new cluster or a restored backup only
+    logs a warning, because these scripts may have run elsewhere. To end a warning about an old script, append one that
+    repairs it.
+    """
 
     __slots__ = ("__access",)
     if TYPE_CHECKING:  # at run time, an annotation would declare a field
@@ -135,7 +176,24 @@ class ReplicatedWithTables(Replicated, HasDatabase):
 
     @property
     def db(self) -> Db:
-        """Runs SQL in a command or query. Like a connection of `sqlite3`, it has `execute` and `executemany`."""
+        """Runs SQL in a command or query. Like a connection of `sqlite3`, it has `execute` and `executemany`.
+
+        Loop over a cursor, or use `fetchone`, `fetchmany`, `fetchall`, `rowcount`, `lastrowid` and `description`. Rows
+        are tuples, and `description` has the names of their columns. Parameters are a sequence or a mapping of None,
+        int, float, str and bytes. Anything else raises `ProgrammingError`, and so do NaN and an integer of more than 64
+        bits.
+
+        - A command may catch an error such as `IntegrityError`, which undoes only that statement, or the failure of a
+          command that it calls, which undoes only that call. But if SQLite has rolled back the whole transaction, as
+          after OR ROLLBACK or at the limits of a statement, the command fails anyway. So does a command that leaves a
+          deferred foreign key violated.
+        - If one set of `executemany` fails or is refused, the sets before it stay, as in `sqlite3`.
+        - A command keeps the parameters of all its statements in memory, and fails above `MAX_PARAMETER_BYTES`.
+        - A statement raises `RecursionError` within 64 levels of Python's recursion limit. Walk a long chain with a
+          loop, or with WITH RECURSIVE.
+        - `compact` can change rows, and `next_wakeup` can read them. `__init__`, `@migrates` and a `cached_property`
+          cannot run statements, because the nodes run them at different times.
+        """
         return Db(self.__execute)
 
     def _octopii_without_fields(self) -> Any:
