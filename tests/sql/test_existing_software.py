@@ -434,26 +434,39 @@ def test_addresses_in_the_host_survive_a_configuration(url, host, addresses):
     assert engine.dialect.create_connect_args(engine.url)[0] == [addresses]
 
 
+def urls_in(text):
+    """Return the URLs of a text, each with {} in place of its hosts."""
+    return {re.sub(r"//[^?]*", "//{}", url) for url in re.findall(r'[\w+]*octopii://[^`"]*', text)}
+
+
 @pytest.mark.parametrize("page", ["README.md", "docs/sql.md", "docs/application-tests.md"])
-def test_the_usual_hook_turns_foreign_keys_on_under_each_url_that_is_taught(run, page):
+def test_the_manual_teaches_one_url_and_another_only_for_existing_software(page):
+    text = (ROOT / page).read_text(encoding="utf-8")
+    if page == "docs/sql.md":
+        (section,) = re.findall(r"^## Existing software$.*?(?=^## )", text, re.MULTILINE | re.DOTALL)
+        assert urls_in(section) == {LIKE_SQLITE}
+        text = text.replace(section, "")
+    assert urls_in(text) == {"octopii://{}"}
+
+
+@pytest.mark.parametrize("url", ["octopii://{}", LIKE_SQLITE])
+def test_the_usual_hook_turns_foreign_keys_on_under_each_url_that_is_taught(run, url):
     """A note without a user is refused, as it is in a file."""
 
     def program(engine):
         with add_usual_hook(engine).begin() as connection:
             connection.exec_driver_sql("INSERT INTO note VALUES (7)")
 
-    urls = re.findall(r'[\w+]*octopii://[^`"]*', (ROOT / page).read_text(encoding="utf-8"))
-    assert urls
-    for url in {re.sub(r"//[^?]*", "//{}", url) for url in urls}:
-        with pytest.raises(exc.IntegrityError):
-            run(program, url)
+    with pytest.raises(exc.IntegrityError):
+        run(program, url)
 
 
 @both_kinds
-def test_a_url_without_hosts_takes_them_from_the_environment(run, cluster, monkeypatch, is_async):
+@pytest.mark.parametrize("url", ["octopii://?foreign_keys=true", LIKE_SQLITE.format("") + "&foreign_keys=true"])
+def test_a_url_without_hosts_takes_them_from_the_environment(run, cluster, monkeypatch, url, is_async):
     """Its other options still count, so the note is deleted with its user."""
     monkeypatch.setenv("OCTOPII_CLUSTER", cluster.addresses[1])
-    assert run(delete_user, "sqlite+octopii://?transactions=locking&foreign_keys=true", is_async=is_async) == 0
+    assert run(delete_user, url, is_async=is_async) == 0
 
 
 def test_the_url_of_the_readme_names_three_nodes_in_a_form_that_urlparse_accepts():
