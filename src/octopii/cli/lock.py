@@ -60,11 +60,19 @@ def lock(
     environment: a number that increases with each holder. If the lock is lost, the program is ended. After a signal,
     the lock is kept until the program's children have ended, too.
 
-    With --wait, the exit status is 3 if another host has the lock, and 11 if the cluster is unavailable.
+    With --wait, the exit status is 3 if another host has the lock, and 11 if the cluster is unavailable, in
+    which case perhaps no host is running the program. --wait 0 tries only once. The command does not work on Windows.
 
     \b
     Example:
       octopii lock backup -- /usr/local/bin/backup --full
+
+    The signals after which the lock waits for the children are SIGTERM, SIGINT and SIGQUIT. Under systemd, set
+    KillMode=mixed, or the program gets SIGTERM from both systemd and this command.
+
+    If the lock is lost, the program's process group gets SIGTERM, followed by SIGKILL after a twentieth of the ttl. The
+    group is also killed if this command is killed. In the foreground of a terminal, the program has no process group of
+    its own. A lost lock then ends the program, but not its children.
     """
     if sys.platform == "win32":
         fail(

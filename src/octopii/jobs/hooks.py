@@ -22,6 +22,8 @@ def around_job(hook: H, /) -> H:
     The job runs at the `yield`, in the same thread and context, and its exception is raised there. A hook may raise
     another exception instead, such as `Retry`, but it cannot make a job succeed that has failed. The hook that was
     defined first is the outermost.
+
+    A hook applies in every process that has imported it, including a worker's children and `run_jobs` in a test.
     """
     is_generator: bool = inspect.isgeneratorfunction(hook)
     if not is_generator:
