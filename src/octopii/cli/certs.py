@@ -202,6 +202,10 @@ def renew(
     """Replace certificates by ones that are valid for longer. The keys stay the same.
 
     Copy each NAME.pem over the one that its node or client uses. Running nodes and clients read it by themselves.
+
+    Warnings begin in the last tenth of a certificate's lifetime, but at most 30 days ahead. A client's logger
+    octopii.client warns once a day. Its node's warning client-certificate names the certificates that expire first, and
+    raises the alert OctopiiWarning. The authority and its revocation list expire together, and cannot be renewed.
     """
     from octopii.net.certificates import read_hosts
 

@@ -83,7 +83,8 @@ def member_add(
 ) -> None:
     """Add a node, wait until it has caught up, and make it a voter.
 
-    With a member list, you need this command only for a permanent learner, because a new node joins by itself.
+    With a member list, you need this command only for a permanent learner, because a new node joins by itself. If
+    all voters move to new addresses together, restart them once more, so that they reach such a learner again.
 
     \b
     Example: add a fourth voter to a cluster with a member list.
@@ -134,6 +135,8 @@ def member_replace(
     This command is for nodes with fixed ids. With a member list, start an empty node under the lost member's address.
     If the address changes, remove the lost member first.
 
+    If you use a tunnel, open it to a member that stays, because the command waits until it leads to a running node.
+
     \b
     Example: with a member list, replace a lost member by a node with another address.
       octopii member remove 127.0.0.1:5003
@@ -172,7 +175,13 @@ def member_remove(
     node_id: Annotated[str, typer.Argument(metavar="ID", help=f"The member to remove. {_NAME_HELP}")],
     as_json: JsonOption = False,
 ) -> None:
-    """Remove a member, which may be lost. Its id is never used again."""
+    """Remove a member, which may be lost. Its id is never used again.
+
+    The cluster refuses any change after which too few voters would be connected and working.
+
+    With a member list, a removed node keeps running and keeps its data. It does not rejoin by itself, even after a
+    restart, but `octopii member set` takes it back. An empty node at its address is admitted as a new member.
+    """
     with cluster.connect() as client:
         found = _find_id(client, node_id)
         client.remove_node(found)
@@ -190,6 +199,10 @@ def member_set(
 
     Removes the members that are not listed; stop their nodes afterwards. For each listed name that is no member, it
     adds a learner and does not wait for it. Only a node that was removed earlier, and still has its data, needs that.
+    It takes the learner's id, keeps its log, and catches up. An embedded node first stops with a `failure` that asks
+    you to start it again.
+
+    A list that both adds and removes members is refused, because that is usually a typing error.
 
     \b
     Example: go from five members to three.
@@ -222,7 +235,10 @@ def member_leave(
     node_id: Annotated[str, typer.Argument(metavar="ID", help=f"The running member. {_NAME_HELP}")],
     as_json: JsonOption = False,
 ) -> None:
-    """Remove a running member, and wait until it has stopped. Then its host can be switched off."""
+    """Remove a running member, and wait until it has stopped. Then its host can be switched off.
+
+    If the command cannot reach the leaving node, as through a tunnel, it does not wait for that process to stop.
+    """
     deadline = time.monotonic() + cluster.timeout
     with cluster.connect(longest_call=_CALL_SECONDS) as client:
         found = _find_id(client, node_id)

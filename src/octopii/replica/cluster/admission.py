@@ -178,7 +178,10 @@ class AdmissionControl:
         unlisted = [name for name in voter_names if not _position(name, hello.members)]
         if unlisted and hello.address not in self._node.config.members:
             # Neither list shows that the two belong together. One wrong address has probably led the node here.
-            return f"it has reached a cluster that does not list it, and its own list lacks the member {unlisted[0]}"
+            return (
+                f"it has reached a cluster that does not list it, and its own list lacks the member {unlisted[0]}; "
+                "check its member list"
+            )
         for name in unlisted:
             # The node may be this voter, wiped and in another spelling, such as localhost for 127.0.0.1. The old name
             # would stay a voter that never returns, and the next failure could cost the quorum.
