@@ -13,6 +13,7 @@ imagePullSecrets: []
 # MODULE:CLASS. Empty: the built-in key-value store.
 stateMachine: ""
 # The name of this release's program, such as the tag of its image; see docs/deploy.md. Empty: a hash of the code.
+# The chart refuses a `program` in `config`, because the old pods read that file too.
 program: ""
 
 # Three nodes survive the loss of one, five the loss of two. Change it with `helm upgrade`, not with `kubectl scale`.
@@ -31,7 +32,8 @@ tls:
   enabled: true
   # Either let cert-manager issue all certificates, for example {kind: ClusterIssuer, name: company-ca},
   issuerRef: {}
-  # or name a secret with tls.crt, tls.key and ca.crt. All nodes share it.
+  # or name a secret with tls.crt, tls.key and ca.crt. All nodes share it. Workers and backups then need theirs, in
+  # `workers.tlsSecretName` and `backup.tlsSecretName`.
   secretName: ""
   # The role of each of your applications, by a DNS name in its certificate, for example {shop.example.com: write}.
   clients: {}
@@ -64,14 +66,18 @@ extraEnvFrom: []
 extraVolumes: []
 extraVolumeMounts: []
 
-# Passes once the node has loaded its state, with or without a leader. That may take an hour.
+# /v1/status. Passes once the node has loaded its state, with or without a leader. The pod restarts after an hour.
 startupProbe: {periodSeconds: 1, timeoutSeconds: 5, failureThreshold: 3600}
-# Passes while the node has caught up and accepts calls. A rolling update waits for it, and so for the switch to new code.
+# /readyz. Passes while the node has caught up and accepts calls; on a new standby, only once the next pod may stop.
+# So a rolling update waits for the switch to new code. The Service and drains also wait for a pod that is not ready,
+# but an update may still stop pods with higher numbers.
 readinessProbe: {periodSeconds: 2, timeoutSeconds: 5, failureThreshold: 3}
-# Fails only if the process hangs. Decoding a large snapshot can silence it for a while, so it has two minutes.
+# /livez. Passes while the process responds, with or without a leader. Decoding a large snapshot can silence it for a
+# while, so the pod restarts only after two minutes.
 livenessProbe: {periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 12}
 
 # Seconds that a node goes on after its pod is deleted, so that the Service stops sending it new connections first.
+# The node then has stop_timeout plus 15 seconds to stop.
 preStopSeconds: 3
 
 # Lets a drain evict one node at a time.
@@ -156,7 +162,7 @@ restore:
   # Or the URL of an archive, for its newest state. It uses the keys in `archive.secretName`.
   archive: ""
 
-# For all pods. They meet the Pod Security Standard `restricted`, and do not use the Kubernetes API.
+# For all pods. They meet the Pod Security Standard `restricted`, have a read-only root, and do not use the Kubernetes API.
 podSecurityContext:
   runAsNonRoot: true
   runAsUser: 5001

@@ -234,7 +234,7 @@ def test_with_tls_details_need_the_role_read_and_actions_write(tmp_path):
 
 def test_the_manual_has_the_routes_and_limits_of_the_code():
     """Its table names every view."""
-    text = " ".join((Path(__file__).parents[2] / "docs/monitoring.md").read_text(encoding="utf-8").split())
+    text = " ".join((Path(__file__).parents[2] / "docs/api/http.md").read_text(encoding="utf-8").split())
     routes = {f"{'POST' if view.body else 'GET'} {view.path.replace(':path', '')}" for view in VIEWS}
     assert set(re.findall(r"`((?:GET|POST) \S+)`", text)) == routes
     assert f"Lists have {PAGE_ITEMS} rows" in text

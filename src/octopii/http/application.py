@@ -52,6 +52,9 @@ def app(node: OctopiiNode | BlockingNode, *, calls: bool = False) -> Starlette:
     can also call the state machine, so protect it with a middleware or a proxy.
 
     The mounts of Starlette and FastAPI answer 404 for a key with a line break. `mount` passes such keys on.
+
+    Your server limits connections, headers and the time for a request. Octopii still ends a large response or a watch
+    whose client has read nothing for 20 s.
     """
 
     def check_access(_request: Request, _role: Role) -> None:
@@ -64,8 +67,13 @@ def app(node: OctopiiNode | BlockingNode, *, calls: bool = False) -> Starlette:
 def mount(program: Starlette, path: str, node: OctopiiNode | BlockingNode, *, calls: bool = False) -> None:
     """Serve `app(node, calls=calls)` below `path` of a FastAPI or Starlette application.
 
-    Unlike `program.mount`, this also reaches keys that contain a line break, if `program` is the outermost application.
-    The `dependencies` of FastAPI do not apply to a mount.
+    Call it on your outermost application, with the whole path. Below a sub-application, or with `program.mount`,
+    Starlette's router answers 404 for keys that contain a line break. The `dependencies` of FastAPI do not apply to a
+    mount. For any other ASGI program, use `app`.
+
+    Watches end when the process gets SIGTERM or SIGINT, because uvicorn would otherwise wait for them for ever. If
+    uvicorn runs on another thread or stops without a signal, as after `--limit-max-requests`, set
+    `--timeout-graceful-shutdown`. With Hypercorn's workers, set `--graceful-timeout`.
     """
     program.routes.append(AnyPathMount(path, app(node, calls=calls)))
 
