@@ -28,7 +28,11 @@ POLL_SECONDS = 0.1
 def deploy_pause(cluster: Cluster, as_json: JsonOption = False) -> None:
     """Pause the state machine's commands, and wait until every member has a snapshot.
 
-    Callers of commands wait, up to their timeouts. Queries, keys, locks and leases go on.
+    All members can then change their code at the same log index. Commands and `compact` wait, and a caller whose
+    timeout ends gets ClusterPaused. Queries, keys, locks and leases go on, and `self.clock` keeps running. A put or the
+    release of a lock passes the commands that wait, even those that began before the pause.
+
+    This command needs the role admin. In Python, it is `pause_commands()`, which does not wait for the snapshots.
     """
     deadline = time.monotonic() + cluster.timeout
     with ClusterReader(cluster, timeout=STATUS_TIMEOUT) as reader, cluster.connect() as client:
@@ -65,7 +69,11 @@ def deploy_resume(
     force: Annotated[bool, typer.Option("--force", help="Resume even if the members run different code.")] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Apply commands again, once all members run the same code."""
+    """Apply commands again, once all members run the same code.
+
+    This command refuses while a member is down or runs different code, unless you pass --force. It needs the role
+    admin. In Python, it is `resume_commands()`.
+    """
     with cluster.connect() as client:
         client.resume_commands(force=force)
     print_change("resumed commands", {"paused_at": None}, as_json=as_json)
