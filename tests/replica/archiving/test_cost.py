@@ -1,4 +1,4 @@
-"""The figures of "What an archive costs" in docs/backups.md, in simulated time. `-s` prints them."""
+"""The figures of "Cost of an archive" in bench/README.md, in simulated time. `-s` prints them."""
 
 from collections import Counter
 
