@@ -53,6 +53,9 @@ MAIN_SETTINGS = (
 )
 """The settings that everyone who runs a cluster in production has to decide on."""
 
+OTHER_WAYS = ("node_id", "peers", "is_initial_leader", "result_checks", "rolling_deploys", "fsync_schedule")
+"""The settings that only the readers of docs/other-ways.md change."""
+
 
 def page() -> str:
     """The page, with a new table below each heading whose table comes from the code."""
@@ -113,23 +116,20 @@ def _exit_codes() -> str:
 
 
 def _errors() -> str:
-    """A table of the exceptions that a call may raise."""
-    return _error_table(_with_subclasses([NotApplied, OutcomeUnknown, Rejected, ResultNotKept]))
+    """A table of the exceptions that a call may raise, by outcome. The reference of the API describes them."""
+    rows = [("outcome", "retryable", "not retryable")]
+    for outcome in (NotApplied, OutcomeUnknown, Rejected, ResultNotKept):
+        kinds = dict.fromkeys(_with_subclasses([outcome]))
+        retryable = ", ".join(f"`{kind.__name__}`" for kind in kinds if kind.retryable)
+        others = ", ".join(f"`{kind.__name__}`" for kind in kinds if not kind.retryable)
+        rows.append((f"`{outcome.__name__}`", retryable, others))
+    return _table(rows)
 
 
 def _with_subclasses(kinds: Sequence[type[OctopiiError]]) -> list[type[OctopiiError]]:
     """The public ones of these exceptions and of their subclasses, each below its parent."""
     public = [kind for kind in kinds if kind.__module__ == errors.__name__]
     return [each for kind in public for each in (kind, *_with_subclasses(kind.__subclasses__()))]
-
-
-def _error_table(kinds: Sequence[type[OctopiiError]]) -> str:
-    rows = [("exception", "is a", "retryable", "meaning")]
-    for kind in dict.fromkeys(kinds):  # one with two parents stands below the first
-        bases = ", ".join(f"`{base.__name__}`" for base in kind.__bases__)
-        meaning = " ".join((kind.__doc__ or "").split("\n\n")[0].split())  # the API has the further paragraphs
-        rows.append((f"`{kind.__name__}`", bases, "yes" if kind.retryable else "no", meaning))
-    return _table(rows)
 
 
 # --- settings ---------------------------------------------------------------------------------------------------
@@ -139,15 +139,23 @@ def _settings() -> dict[str, str]:
     """Tables of every field of `Config` with its default, its range and the text below it, by heading."""
     fields = {field.name: field for field in msgspec.structs.fields(config.Config)}
     texts = _field_texts()
-    others = [name for name in texts if name not in MAIN_SETTINGS]
+    others = [name for name in texts if name not in (*MAIN_SETTINGS, *OTHER_WAYS)]
     groups = {
         "Ten settings to decide on": MAIN_SETTINGS,
         "Further settings": [name for name in others if not _is_limit(name)],
         "Limits": [name for name in others if _is_limit(name)],
+        "Settings of other ways": OTHER_WAYS,
     }
     rows = {name: (f"`{name}`", _default(fields[name]), _range(fields[name]), _linked(texts[name])) for name in texts}
-    head = ("setting", "default", "range", "meaning")
-    return {title: _table([head, *(rows[name] for name in names)]) for title, names in groups.items()}
+    return {title: _settings_table([rows[name] for name in names]) for title, names in groups.items()}
+
+
+def _settings_table(rows: Sequence[tuple[str, str, str, str]]) -> str:
+    """If most of the settings have no range, the others have it after their meaning, instead of in a column."""
+    if 2 * sum(bool(span) for _, _, span, _ in rows) > len(rows):
+        return _table([("setting", "default", "range", "meaning"), *rows])
+    merged = [(name, default, f"{text} Range: {span}." if span else text) for name, default, span, text in rows]
+    return _table([("setting", "default", "meaning"), *merged])
 
 
 def _is_limit(name: str) -> bool:

@@ -40,8 +40,8 @@ def limit_gc_pauses() -> None:
     """Keep garbage collections short from now on, however large the state is. `octopii serve` does this by itself.
 
     Call it before you start a node. It affects the whole process: a thread freezes long-lived objects with `gc.freeze`.
-    Cycles among them are freed only when the number of objects has doubled, and not by `gc.collect()`. Further calls do
-    nothing.
+    Cycles among them are freed only when the number of objects has doubled, and not by `gc.collect()`. That collection
+    is the only long pause that remains, and small typed records do not count towards it. Further calls do nothing.
     """
     # Without Python's own allocator there is no count of blocks, and so no bound for the garbage.
     if sys.getallocatedblocks() and all(thread.name != _THREAD_NAME for thread in threading.enumerate()):

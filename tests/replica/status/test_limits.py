@@ -19,7 +19,7 @@ from octopii.wire.entries import ApplyFailedResult
 from tests.replica.calls.idempotent_calls import begin, outcome
 from tests.replica.calls.shortages import error_of, new_cluster, warnings
 
-PAGE = (Path(__file__).parents[3] / "docs" / "capacity.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).parents[3] / "docs" / "reference.md").read_text(encoding="utf-8")
 
 
 def used(node, *names):
@@ -30,7 +30,7 @@ def used(node, *names):
 def test_every_limit_has_a_row_a_metric_and_a_warning(monkeypatch: pytest.MonkeyPatch):
     """The warning comes above 80 %, with the numbers."""
     node = new_cluster(members=1).wait_for_leader()
-    rows = re.findall(r"^\| (`[^|]+)\|", PAGE.split("## Limits")[1].split("\n## ")[0], re.MULTILINE)
+    rows = re.findall(r"^\| (`[^|]+)\|", PAGE.split("## Names of limits")[1].split("\n## ")[0], re.MULTILINE)
     assert (
         set(re.findall(r"\w+", " ".join(rows))) == LIMITS.keys() == node.replica.status.warnings.limits.measure().keys()
     )

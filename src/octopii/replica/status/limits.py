@@ -1,6 +1,6 @@
 """The limits that a healthy application can slowly reach: how much of each is in use, and the warning about it.
 
-To add one, give it a row in `LIMITS` and in `Limits.measure`, and one in docs/capacity.md. The status, the metrics and
+To add one, give it a row in `LIMITS` and in `Limits.measure`, and one in docs/reference.md. The status, the metrics and
 the alert follow from that.
 """
 
