@@ -1,4 +1,4 @@
-"""Nodes of 1.4 come to differ in SQL, and the steps in "From 1.4" of docs/upgrade.md recover their data."""
+"""Nodes of 1.4 come to differ in SQL, and "If SQL has halted nodes of 1.4" in docs/upgrade.md recovers their data."""
 
 import contextlib
 import os

@@ -27,6 +27,13 @@ def migrate(
 
     Stop all nodes first, and migrate each one. The original is kept, and the result is verified. If the command is
     interrupted, run it again. It does not change data of later releases.
+
+    The command needs free space for a second copy of the data, and for a third in the case of a backup. It keeps the
+    original of a directory in PATH/original-0.1/, and that of a backup in PATH.original-0.1.
+
+    In a converted log, topics, offsets and cursors are unchanged, and the entries have the time of the conversion. In a
+    data directory, the log begins after the newest snapshot, and clock.monotonic() continues from the last date, so
+    stored deadlines remain valid. octopii serve --restore accepts a converted backup.
     """
     if not (path.is_dir() or path.is_file()):
         fail(f"there is no directory or file {path}", EXIT_USAGE)
