@@ -96,7 +96,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of the limit {{ $labels.limit }}."
-          action: Run `octopii status`; the warning has the remedy. docs/capacity.md lists the limits.
+          action: Run `octopii status`; the warning has the remedy. docs/reference.md lists the limits.
       - alert: OctopiiPeerLags
         expr: octopii_peer_lag_entries > 50000
         for: 10m

@@ -138,7 +138,7 @@ TESTED_BY = {
         "uvicorn shop": "test_opentelemetry_instrument_traces_greenlets_and_child_processes",
     },
     "docs/halted-node.md": {
-        "disk free": "test_the_status_of_a_halt_is_that_of_the_page",
+        "differs from the receipt": "test_the_status_of_a_halt_is_that_of_the_page",
         "=--accept-replay --on-divergence": "test_a_resync_keeps_the_acknowledged_result",
         "1\nsystemctl stop": "test_a_cluster_without_its_old_code_recovers",
     }

@@ -1,4 +1,4 @@
-"""Checks all answers and restores against the table of `result_checks` in docs/guarantees.md.
+"""Checks all answers and restores against the table of `result_checks` in docs/other-ways.md.
 
 With "verdicts", no answer is replaced. With "receipts", an answer may be replaced only if all of this holds:
 
