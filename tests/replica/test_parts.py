@@ -232,6 +232,17 @@ def test_a_member_that_comes_back_with_a_shorter_log_is_quarantined() -> None:
     assert isinstance(parts.outbox.take(None).messages[2][0], peer_messages.LostEntriesNotice)
 
 
+def test_a_quarantined_member_of_a_member_list_is_replaced_under_its_name():
+    """Such a node cannot be started under an id that the operator chooses, as `member replace` needs."""
+    parts = Parts()
+    parts.directory.membership.members = MEMBERS
+    config = Config(members=["127.0.0.1:5001", "127.0.0.1:5002", "127.0.0.1:5003"])
+    quarantine = Quarantine(msgspec.structs.replace(parts.node, config=config), parts.writer.require_sync)
+    quarantine.on_member_status(2, peer_messages.MemberStatus(wall=0, disk_low=False, term=3, log_term=3, log_index=8))
+    quarantine.on_peer_connected(hello(2, last_term=3, last_index=5))
+    assert quarantine.reasons[2].endswith("start a node under the same name with an empty data directory")
+
+
 def test_a_command_waits_for_its_version() -> None:
     """It is queued when the version becomes active."""
     parts = Parts()

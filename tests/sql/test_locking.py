@@ -68,7 +68,8 @@ def test_writers_of_all_kinds_never_fail_a_holder(connect):
                 commits += 1
             except sql.SerializationFailure as error:
                 assert kind == "optimistic"
-                assert 'transactions="locking"' in str(error)  # noqa: PT017
+                # Without BEGIN, a program that takes this advice would lose updates.
+                assert 'transactions="locking" and start with BEGIN' in str(error)  # noqa: PT017
         return commits
 
     with ThreadPoolExecutor(8) as pool:
