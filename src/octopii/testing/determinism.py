@@ -117,8 +117,7 @@ def check_determinism(
     with a deadline.
 
     The check finds at once that a dict, or a list of mutable items, has a different order. The members of a cluster
-    notice that only once the order affects a value or a result. They compare a hash of each typed field, which covers
-    all dict keys and values, but the order only in a list of immutable values.
+    notice that only once the order affects a value or a result.
 
     Raises `ValueError` for a factory that cannot be imported, `TypeError` for an invalid command, `RuntimeError` if a
     child process fails, and what the state machine raises in `snapshot`, `restore` or `compact`.
