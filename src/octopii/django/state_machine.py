@@ -106,8 +106,8 @@ class DjangoSqlite(sql.SqliteStateMachine):
 
     **Regular expressions.** `__regex` and `__iregex` find what Python's `re` finds, and also take `\pL` for a letter of
     any script. They raise an error for lookaround, backreferences, `\N{...}`, possessive repeats, comments, the flags
-    `(?a)` and `(?x)`, more than 1,000 repeats, and a text that is too long for its pattern. A migration fails if one of
-    its constraints has such a pattern.
+    `(?a)` and `(?x)`, more than 1,000 repeats, and a text that is too long for its pattern (`MAX_MATCH_WORK`). A
+    migration fails if one of its constraints has such a pattern.
 
     You can also use RE2's own syntax, such as `[[:alpha:]]`, `\Q...\E`, `(?<name>...)`, or flags other than a leading
     `(?ims)` or `(?is:...)`. The whole pattern then follows RE2's rules: `\w`, `\d`, `\s` and `\b` know only ASCII, `$`
@@ -118,9 +118,9 @@ class DjangoSqlite(sql.SqliteStateMachine):
 
         connection.create_function("django_regexp", 3, lambda text, lookup, pattern: ..., deterministic=True)
 
-    REGEXP in raw SQL has the syntax of RE2. That syntax also applies to a constraint or an index that was created with
-    REGEXP, as in a file that you have moved in. Such a constraint or index gets Python's rules when a migration creates
-    it again, which happens whenever Django rebuilds the table.
+    REGEXP in raw SQL has the syntax of RE2, whose `\w` knows only ASCII. That syntax also applies to a constraint or an
+    index that was created with REGEXP, as in a file that you have moved in. Such a constraint or index gets Python's
+    rules when a migration creates it again, which happens whenever Django rebuilds the table.
 
     **As a part of a composite.** All parts share the lock that an `atomic()` block holds. So after the block's first
     query, a write to another part raises `OperationalError`, and so does a query in a transaction of that part. Write

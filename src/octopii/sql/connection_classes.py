@@ -22,7 +22,8 @@ class Connection(ConnectionBase):
 
     `CURRENT_TIMESTAMP` and `now` are the time at which the statement runs. `last_insert_rowid()`, `changes()` and
     `total_changes()` belong to the connection. After `PRAGMA query_only=ON`, a connection can neither write nor
-    enqueue.
+    enqueue. Give busy connections the same values of such pragmas, because a member prepares its statements again at
+    each change.
 
     A client with the role `read` cannot write: the statement raises at once, with `PermissionDenied` as the cause. It
     cannot take the turn either, which a locking BEGIN needs. To read several tables in one state, let it use an

@@ -86,8 +86,8 @@ class ReplicatedWithTables(Replicated, HasDatabase):
     schema: ClassVar[Sequence[str]] = ()
     """SQL scripts that create the tables. Each runs once, so change the tables by appending a script.
 
-    The table `octopii_schema` lists the scripts that have run. In such a script, you can still edit comments, spaces
-    and the last semicolon. Stopping a node ends a running script without harm. A script may contain:
+    The table `octopii_schema` lists the scripts that have run. In those, you can edit only comments, spaces and the
+    last semicolon. Stopping a node ends a running script without harm. A script may contain:
 
     - One BEGIN and COMMIT, and the pragmas that clients can set. A pragma such as `legacy_alter_table` ends with its
       script.
