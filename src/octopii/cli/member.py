@@ -138,11 +138,11 @@ def member_replace(
     If you use a tunnel, open it to a member that stays, because the command waits until it leads to a running node.
 
     \b
-    Example: with a member list, replace a lost member by a node with another address.
+    Example: with a member list, replace a lost member under another address.
       octopii member remove 127.0.0.1:5003
       octopii serve --bind 127.0.0.1:5004 \\
         --members 127.0.0.1:5001,127.0.0.1:5002,127.0.0.1:5004
-    Example: with fixed ids, start the new node without peers, and let it replace node 3.
+    Example: with fixed ids, start a node without peers to replace node 3.
       octopii serve --node-id 4 --bind 127.0.0.1:5004
       octopii member replace 3 --with 4 127.0.0.1:5004
     """
@@ -197,16 +197,16 @@ def member_set(
 ) -> None:
     """Make the members those of a list, in a cluster whose nodes run with --members.
 
-    Removes the members that are not listed; stop their nodes afterwards. For each listed name that is no member, it
-    adds a learner and does not wait for it. Only a node that was removed earlier, and still has its data, needs that.
-    It takes the learner's id, keeps its log, and catches up. An embedded node first stops with a `failure` that asks
-    you to start it again.
-
-    A list that both adds and removes members is refused, because that is usually a typing error.
+    Removes the members that are not listed; stop their nodes afterwards. A list that both adds and removes members is
+    refused, because that is usually a typing error.
 
     \b
     Example: go from five members to three.
       octopii member set 127.0.0.1:5001,127.0.0.1:5002,127.0.0.1:5003
+
+    For each listed name that is no member, the command adds a learner and does not wait for it. Only a node that was
+    removed earlier, and still has its data, needs that. The node takes the learner's id, keeps its log, and catches up.
+    An embedded node first stops with a `failure` that asks you to start it again.
     """
     with one_line_errors():
         wanted = list(Config(members=names).members)

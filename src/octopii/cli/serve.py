@@ -64,49 +64,13 @@ _UNUSABLE_ADDRESSES = {
 }
 
 
-TlsCaOption = Annotated[
-    Path | None,
-    file_option(
-        "The cluster's CA: the root certificate, only the issuing intermediate, or a bundle. If it has revocation "
-        "lists, it needs one from each issuer."
-    ),
-]
-TlsCertOption = Annotated[
-    Path | None,
-    file_option(
-        "This node's certificate and its intermediates, in any order. It needs the usages serverAuth and clientAuth; "
-        "a client's needs only clientAuth. In cert-manager, write usages: [digital signature, server auth, client "
-        "auth]."
-    ),
-]
-TlsKeyOption = Annotated[
-    Path | None,
-    file_option(
-        "The certificate's RSA, elliptic-curve or Ed25519 key without a password, in PKCS #1, SEC 1 or PKCS #8. It "
-        "may be the same file as the certificate. Other users must not be able to read it, and its group only if root "
-        "owns the file."
-    ),
-]
 TlsNodeNamesOption = Annotated[
     list[str] | None,
-    typer.Option(
-        metavar="NAME,...",
-        help="Names in the nodes' certificates of another CA; see docs/security.md. The names of a certificate are its "
-        "DNS names and IP addresses; its common name counts only if it has no DNS name. * stands for any text within "
-        "one label. So *.example.com matches a certificate for one host as well as a wildcard certificate, but "
-        "db.example.com does not match a wildcard certificate. A node's certificate must still cover its host in the "
-        "member list. It has the role admin, but cannot make calls over HTTP.",
-    ),
+    typer.Option(metavar="NAME,...", help="Names in the nodes' certificates of another CA; see docs/security.md."),
 ]
 TlsClientsOption = Annotated[
     list[str] | None,
-    typer.Option(
-        metavar="NAME=ROLE,...",
-        help="Names in clients' certificates, each with read, write or admin. An exact name wins over a pattern, and "
-        "after that the highest role wins. The name that matched is the client's principal. With --tls-node-names, "
-        "the names node-N and client-NAME, and a role in a certificate's subject, have no special meaning. A node "
-        "reads both lists only when it starts.",
-    ),
+    typer.Option(metavar="NAME=ROLE,...", help="Names in clients' certificates, each with read, write or admin."),
 ]
 MembersOption = Annotated[
     str | None,
@@ -184,9 +148,9 @@ def serve(
     program: Annotated[
         str | None, typer.Option(metavar="NAME", help="Name of the program, in place of a hash; see docs/deploy.md.")
     ] = None,
-    tls_ca: TlsCaOption = None,
-    tls_cert: TlsCertOption = None,
-    tls_key: TlsKeyOption = None,
+    tls_ca: Annotated[Path | None, file_option("The cluster's CA.")] = None,
+    tls_cert: Annotated[Path | None, file_option("This node's certificate.")] = None,
+    tls_key: Annotated[Path | None, file_option("The certificate's key.")] = None,
     tls_node_names: TlsNodeNamesOption = None,
     tls_clients: TlsClientsOption = None,
     insecure: Annotated[bool, typer.Option("--insecure", help="Listen beyond loopback without TLS.")] = False,
@@ -198,28 +162,67 @@ def serve(
     \b
     A cluster of one node:
       octopii serve --members 127.0.0.1:5001
-    The first of three nodes; the others differ in --bind, or in their host name:
+    The first of three nodes; the others differ in --bind or their host name:
       octopii serve --bind 127.0.0.1:5001 \\
         --members 127.0.0.1:5001,127.0.0.1:5002,127.0.0.1:5003
 
-    A node's name is its entry in the member list: the one that equals --advertise, or else --bind, or else the one that
-    has the node's host name, as octopii-0.octopii.ns.svc:5001 does for the host octopii-0. In the last case, a node
-    without --bind and --config listens on that port of all IPv4 addresses. The node does not start if no entry or
-    several entries match. A list of a single loopback address needs no --bind.
+    \b
+    The node's name:
+      - Its name is its entry in the member list: the one that equals
+        --advertise, or else --bind, or else the one that has its host name. The
+        node does not start if no entry or several entries match.
+      - A node that listens on 0.0.0.0, [::] or * therefore needs --advertise,
+        unless the list has its host name.
+      - The host octopii-0 matches octopii-0.octopii.ns.svc:5001. Without --bind
+        and --config, it then listens on that port of all IPv4 addresses. A list
+        of a single loopback address needs no --bind either.
+      - Names are compared as strings. They need not resolve yet when a node
+        starts, and may have several IP addresses.
 
-    A node that listens on 0.0.0.0, [::] or * therefore needs --advertise, unless the list has its host name. Names are
-    compared as strings. They need not resolve yet when a node starts, and may have several IP addresses.
+    \b
+    The data directory:
+      - The default is named after the node's position in the list. Set
+        --data-dir if the order may change, because a node refuses the default
+        directory of another listed node.
+      - A node deletes only files that it has written, so other files there are
+        safe. In every path, ~ stands for the home directory.
 
-    The default data directory is named after the node's position in the list. Set --data-dir if the order may change,
-    because a node refuses the default directory of another listed node. A node deletes only files that it has written,
-    so other files in its data directory are safe. In every path, ~ stands for the home directory.
+    \b
+    Stopping:
+      - A stopping node takes a snapshot. After stop_timeout, whose default is
+        enough for a million records, it abandons the snapshot with a warning,
+        and exits within 5 s, even if a command or the disk hangs.
 
-    A stopping node takes a snapshot. The default of the setting stop_timeout is enough for a million records. After
-    that time, the node abandons the snapshot with a warning, and exits within 5 s, even if a command or the disk hangs.
+    \b
+    TLS files, in PEM or DER:
+      - --tls-ca has the root certificate, only the issuing intermediate, or a
+        bundle. If it has revocation lists, it needs one from each issuer.
+      - --tls-cert has the certificate and its intermediates, in any order.
+        Every certificate needs the usage clientAuth, and a node's also
+        serverAuth. In cert-manager, write usages: [digital signature, server
+        auth, client auth].
+      - --tls-key has an RSA, elliptic-curve or Ed25519 key without a password,
+        in PKCS #1, SEC 1 or PKCS #8. It may be the certificate's file. Other
+        users must not be able to read it, and its group only if root owns it.
+      - A node does not start with unusable files, or with the certificate of
+        another node. A running node warns about such files, and keeps its
+        earlier ones. A node without members, peers and --tls-node-names warns
+        and starts, because its clients may still accept the certificate.
 
-    The TLS files can be PEM or DER. A node does not start with unusable files, or with the certificate of another node.
-    Without members, peers and --tls-node-names, it warns and starts, because its clients may still accept the
-    certificate. A running node that is given such files warns, and keeps using its earlier files.
+    \b
+    Names in the certificates of another CA:
+      - A certificate's names are its DNS names and IP addresses. Its common
+        name counts only if it has no DNS name.
+      - * stands for any text within one label. So *.example.com matches a
+        certificate for one host as well as a wildcard certificate, but
+        db.example.com does not match a wildcard certificate.
+      - In --tls-clients, an exact name wins over a pattern, and after that the
+        highest role wins. The name that matched is the client's principal.
+      - With --tls-node-names, the names node-N and client-NAME, and a role in a
+        certificate's subject, have no special meaning. A node reads both lists
+        only when it starts.
+      - A node's certificate must still cover its host in the member list. It
+        also has the role admin, but cannot make calls over HTTP.
     """
     output = set_up_logging(log_format)
     settings = {

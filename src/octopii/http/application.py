@@ -54,7 +54,7 @@ def app(node: OctopiiNode | BlockingNode, *, calls: bool = False) -> Starlette:
     The mounts of Starlette and FastAPI answer 404 for a key with a line break. `mount` passes such keys on.
 
     Your server limits connections, headers and the time for a request. Octopii still ends a large response or a watch
-    whose client has read nothing for 20 s.
+    whose client has read nothing for 20 s. `mount` says what your server needs to stop while watches are open.
     """
 
     def check_access(_request: Request, _role: Role) -> None:
