@@ -118,8 +118,11 @@ def _exit_codes() -> str:
 def _errors() -> str:
     """A table of the exceptions that a call may raise, by outcome. The reference of the API describes them."""
     rows = [("outcome", "retryable", "not retryable")]
+    listed: list[type[OctopiiError]] = []
     for outcome in (NotApplied, OutcomeUnknown, Rejected, ResultNotKept):
-        kinds = dict.fromkeys(_with_subclasses([outcome]))
+        # `OverloadTimeout` has two of these bases, but its outcome is the first.
+        kinds = [kind for kind in dict.fromkeys(_with_subclasses([outcome])) if kind not in listed]
+        listed += kinds
         retryable = ", ".join(f"`{kind.__name__}`" for kind in kinds if kind.retryable)
         others = ", ".join(f"`{kind.__name__}`" for kind in kinds if not kind.retryable)
         rows.append((f"`{outcome.__name__}`", retryable, others))
