@@ -25,8 +25,8 @@ def migrate(
 ) -> None:
     """Convert a log, data directory or backup of release 0.1.
 
-    Stop all nodes first, and migrate each one. The original is kept, and the result is verified. If the command is
-    interrupted, run it again. It does not change data of later releases.
+    Stop all nodes first, and migrate each one. The result is verified. If the command is interrupted, run it again. It
+    does not change data of later releases.
 
     The command needs free space for a second copy of the data, and for a third in the case of a backup. It keeps the
     original of a directory in PATH/original-0.1/, and that of a backup in PATH.original-0.1.
