@@ -57,8 +57,7 @@ def lock(
     """Run a program while this host holds a lock, on one host of the cluster at a time.
 
     The exit status is that of the program. It gets the signals that this command gets, and OCTOPII_TOKEN in its
-    environment: a number that increases with each holder. If the lock is lost, the program is ended. After a signal,
-    the lock is kept until the program's children have ended, too.
+    environment: a number that increases with each holder. If the lock is lost, the program is ended.
 
     With --wait, the exit status is 3 if another host has the lock, and 11 if the cluster is unavailable, in
     which case perhaps no host is running the program. --wait 0 tries only once. The command does not work on Windows.
@@ -67,7 +66,7 @@ def lock(
     Example:
       octopii lock backup -- /usr/local/bin/backup --full
 
-    The signals after which the lock waits for the children are SIGTERM, SIGINT and SIGQUIT. Under systemd, set
+    After SIGTERM, SIGINT or SIGQUIT, the lock is kept until the program's children have ended too. Under systemd, set
     KillMode=mixed, or the program gets SIGTERM from both systemd and this command.
 
     If the lock is lost, the program's process group gets SIGTERM, followed by SIGKILL after a twentieth of the ttl. The
