@@ -22,6 +22,7 @@ from octopii import (
     query,
     sql,
 )
+from tests.releases.programs_1_5 import CRATES_PER_TURN, Depot, RecordsAndErrors
 
 TICKETS = """
     CREATE TABLE tickets (id INTEGER PRIMARY KEY AUTOINCREMENT, seat TEXT NOT NULL, code BLOB DEFAULT (randomblob(4)));
@@ -278,4 +279,21 @@ class ChosenEnums:
         return node.call(MigratedInvoices.show)
 
 
-PROGRAMS = {"sql-rules": SqlRules, "value-rules": ValueRules, "chosen-enums": ChosenEnums}
+class StrictRecords(RecordsAndErrors):
+    """Writes the sample of its base class, whose command `deliver` version 10 refuses: it would lose an enum."""
+
+    @classmethod
+    def write(cls, client, address, turn):
+        client.call(Depot.stock, turn)
+        with pytest.raises(ApplyFailed, match="plain value"):
+            client.call(Depot.deliver, turn)
+        client.call(Depot.weigh, turn)
+        assert cls.crates_at_first_rejection(client) == CRATES_PER_TURN
+
+
+PROGRAMS = {
+    "sql-rules": SqlRules,
+    "value-rules": ValueRules,
+    "chosen-enums": ChosenEnums,
+    "records-and-errors": StrictRecords,
+}
