@@ -304,6 +304,14 @@ def test_generated_calls_find_what_no_annotation_shows(check):
 
 
 @pytest.mark.integration
+def test_a_method_that_never_succeeds_is_reported_with_its_exception(check):
+    """The exception may be a mistake that fails every real call too, such as an INSERT that lacks a new column."""
+    _, lines = check(SHOP + "    @command\n    def never(self): raise LookupError('4 columns but 3 values')\n", "--run")
+    (line,) = [line for line in lines if line.startswith("warning: never()")]
+    assert line.endswith("LookupError: 4 columns but 3 values")
+
+
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("body", "timeout", "text"),
     [

@@ -140,6 +140,7 @@ class _Trial:
         self._commands: list[bytes] = []
         self._queries: dict[str, bytes] = {}
         self._succeeded: set[str] = set()
+        self._last_exceptions: dict[str, BaseException] = {}
         self._reported: set[str] = set()
         self._step = ""
         self._random = random.Random(0)
@@ -153,7 +154,10 @@ class _Trial:
                     self._call(name, examples[name])
             for name in self._methods:
                 if name not in self._succeeded:
-                    self._once(name, "warning", f"{name}(): no generated call succeeded, so little of it was checked")
+                    text = f"{name}(): no generated call succeeded, so little of it was checked"
+                    if error := self._last_exceptions.get(name):
+                        text += f"; it raised {type(error).__name__}: {error}"
+                    self._once(name, "warning", text)
             self._compare_runs()
         except InvalidWakeup as error:
             self._report(Finding("problem", str(error)))
@@ -200,6 +204,7 @@ class _Trial:
         """Make one call. Its arguments have the declared types, so a `TypeError` is a mistake of the class."""
 
         def on_error(error: BaseException) -> None:
+            self._last_exceptions[name] = error
             if isinstance(error, TypeError):
                 self._once(name, "problem", f"{self._step}: {error}")
 
