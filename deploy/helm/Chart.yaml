@@ -2,8 +2,8 @@ apiVersion: v2
 name: octopii
 description: A cluster of Octopii nodes with your state machine, and optional workers and backups
 type: application
-version: 1.8.0
-appVersion: "1.8.0"
+version: 2.0.0
+appVersion: "2.0.0"
 # The pause before a node stops is a `sleep` hook, which is on by default from 1.30.
 kubeVersion: ">=1.30.0-0"
 keywords: [raft, consensus, replication, python]

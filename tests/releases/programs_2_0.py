@@ -84,7 +84,7 @@ CinemaWithScripts = define_cinema(TICKETS, BUILT_AHEAD, RUN_AT_SWITCH)
 class PrecopiedScripts:
     """The standbys run one new script ahead of the switch, and another one at it; see `write_deploys.py`."""
 
-    settings = {"log_keep_entries": 1000}
+    settings = {"rolling_deploys": True, "log_keep_entries": 1000}
 
     @staticmethod
     def create(program):

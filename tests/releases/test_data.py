@@ -30,6 +30,8 @@ OTHER_SAMPLES = {
     "pre-copying": 5,
     "pre-copied": 5,
     "pre-copied-tables": 9,
+    "pre-copied-scripts": 10,
+    "accepted-switch": 10,
 }
 """The samples that have tests of their own, and the cluster version from which releases write each."""
 
@@ -78,7 +80,7 @@ def test_cluster(tmp_path, release, name, program, ending):
 def comparable_writes(name, state):
     """Return the digests of writes that all members of a sample have."""
     digests = state.writes.save().digests
-    if name != "new-script":
+    if name not in ("new-script", "chosen-enums"):
         return digests
     # A migration begins a digest at each member's own snapshot. They share only the one that begins at the switch.
     return {key: max(by_baseline.items()) for key, by_baseline in digests.items()}

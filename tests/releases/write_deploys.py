@@ -87,10 +87,15 @@ def write_packages(directory, ending):
         until_stopped.enter_context(mock.patch(SNAPSHOT_AT_STOP, return_value=False))
 
 
-def write_accepted_replay(directory, ending):
+def write_accepted_replay(directory, ending, *, rolling_deploys):
     """Write a round, replay it with a different package, accept the result, and write another round."""
-    configs = create_configs(AcceptedReplay, directory)
-    with mock.patch(SNAPSHOT_AT_STOP, return_value=False):
+
+    def on_new_ports():
+        configs = create_configs(AcceptedReplay, directory)
+        return {number: each | {"rolling_deploys": rolling_deploys} for number, each in configs.items()}
+
+    configs = on_new_ports()
+    with mock.patch(SNAPSHOT_AT_STOP, return_value=False), with_python_of(Packages):
         with installed_rates(1) as tariff, OctopiiRuntime() as runtime:
             nodes = {number: start_node(runtime, each, tariff()) for number, each in configs.items()}
             wait_until_settled(AcceptedReplay, nodes)
@@ -98,7 +103,7 @@ def write_accepted_replay(directory, ending):
             time.sleep(CHECKPOINT_SECONDS)
             wait_for_archive(nodes)
 
-        configs = create_configs(AcceptedReplay, directory)
+        configs = on_new_ports()
         with installed_rates(2) as tariff, OctopiiRuntime() as runtime:
             for number, settings in configs.items():
                 nodes[number] = start_node(runtime, settings | {"accept_replay": True}, tariff())
@@ -173,7 +178,7 @@ WRITERS = {"switching": write_switch} if HAS_1_3 else {}
 if HAS_1_4:
     WRITERS |= {
         "packages": write_packages,
-        "accepted-replay": write_accepted_replay,
+        "accepted-replay": functools.partial(write_accepted_replay, rolling_deploys=False),
         "halted": write_halted,
         "pre-copying": functools.partial(write_precopy, Precopy, switches=False),
         "pre-copied": functools.partial(write_precopy, Precopy, switches=True),
@@ -182,3 +187,4 @@ if HAS_1_8:
     WRITERS["pre-copied-tables"] = functools.partial(write_precopy, PrecopyWithTables, switches=True)
 if HAS_2_0:
     WRITERS["pre-copied-scripts"] = functools.partial(write_precopy, PrecopiedScripts, switches=True)
+    WRITERS["accepted-switch"] = functools.partial(write_accepted_replay, rolling_deploys=True)

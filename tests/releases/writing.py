@@ -22,6 +22,9 @@ def create_configs(program, directory):
         sockets = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(3)]
         addresses = {number: f"127.0.0.1:{each.getsockname()[1]}" for number, each in enumerate(sockets, 1)}
     shared = {"disk_reserve_bytes": 64 << 10, "log_keep_entries": 3, **getattr(program, "settings", {})}
+    if not VERSION.startswith(("0.", "1.")) and "program" not in shared:
+        # A derived name has the versions of Python and SQLite, and only these could open a sample that was killed.
+        shared.setdefault("rolling_deploys", False)
     if hasattr(program, "has_archive"):
         shared["archive"] = directory / "archive"
     return {
