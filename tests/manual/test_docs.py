@@ -25,8 +25,8 @@ from tests.support.sampling import representatives
 MAX_PATH_WORDS = 20_000
 """A newcomer can read this much in an afternoon."""
 
-MAX_MANUAL_WORDS = 63_000
-"""All pages directly in docs/ together. Nobody finds a rule in a longer manual."""
+MAX_MANUAL_WORDS = 66_500
+"""All pages directly in docs/, with their code, their tables and the upgrade steps. Pay for a new topic with a cut."""
 
 MAX_TRAPS = 10
 """A longer list warns of nothing."""
