@@ -89,6 +89,8 @@ pgrep() { command pgrep --session 0 "$@"; }  # never the nodes of others
 
 def script_line(command: str) -> str:
     """Return what runs one command of a page."""
+    if command.endswith(" --help"):  # it ends at once, whatever the command would do
+        return command
     if command.startswith("octopii serve") and "--bind" not in command:
         command += " --bind 127.0.0.1:5001"  # the default, which has to be replaced like all addresses
     command = command.replace("octopii dev", "octopii dev --bind 127.0.0.1:5001 --http 127.0.0.1:8001")
