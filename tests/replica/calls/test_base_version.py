@@ -152,6 +152,12 @@ def test_caller_that_needs_the_version_is_told_to_try_again_during_the_hold(tmp_
     assert cluster.reply(cluster.leader, NEEDING_THE_VERSION[kind]).kind is FailureKind.NO_LEADER
 
 
+def test_refusal_during_the_hold_blames_no_old_release(tmp_path):
+    """All members have the version, so an upgrade would not help."""
+    cluster, _ = holding("1.2", tmp_path)
+    assert "release" not in cluster.reply(cluster.leader, NEEDING_THE_VERSION["version"]).text
+
+
 @pytest.mark.slow_variants
 def test_pause_follows_the_activation(tmp_path, release):
     """Cluster version 1 has no pause."""
