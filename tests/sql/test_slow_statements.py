@@ -102,8 +102,9 @@ def test_statement_of_a_command_is_reported_once(slow_down, monkeypatch, is_know
 def test_report_at_the_end_of_the_stack_does_not_fail_the_statement(slow_down, monkeypatch):
     """It is slow only on some members."""
 
-    def report(*arguments):
-        report(*arguments)
+    # With `*arguments`, Python 3.15.1 would miss its recursion limit, and fill the memory.
+    def report(text, seconds):
+        report(text, seconds)
 
     member = Member()
     slow_down()
