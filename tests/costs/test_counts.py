@@ -7,6 +7,7 @@ from concurrent.futures import ProcessPoolExecutor
 import msgspec
 import pytest
 
+from octopii.sql.tables.stack import RESERVED_FRAMES
 from tests.costs.counts import COUNTS_BYTECODES, Cost, Measured, measure_all
 
 pytestmark = pytest.mark.xdist_group("counts")  # or each worker would measure all rows
@@ -61,6 +62,9 @@ ROOM = 1.1
 ALLOCATION_FACTOR = 1.06 if sys.version_info >= (3, 13) else 1.0
 """The table is for Python 3.11 and 3.12. Later versions allocate up to 6 % more bytes for the same code."""
 
+RESERVE_CALLS = {"tables: transfer, 8 in flight": 5 * RESERVED_FRAMES} if sys.version_info >= (3, 12) else {}
+"""From Python 3.12 on, each of five statements checks its reserve of the stack with a chain of empty calls."""
+
 
 @pytest.fixture(scope="module")
 def measured() -> dict[str, Measured]:
@@ -75,9 +79,8 @@ def measured() -> dict[str, Measured]:
 def test_a_command_costs_no_more_than_its_limits(row: str, measured: dict[str, Measured]) -> None:
     """No row makes more Python calls, system calls or wake-ups, or writes or allocates more, than the table allows."""
     cost, limit = measured[row].cost, LIMITS[row]
-    limit = msgspec.structs.replace(
-        limit, calls=limit.calls * ROOM, allocated=limit.allocated * ROOM * ALLOCATION_FACTOR
-    )
+    calls = limit.calls * ROOM + RESERVE_CALLS.get(row, 0)
+    limit = msgspec.structs.replace(limit, calls=calls, allocated=limit.allocated * ROOM * ALLOCATION_FACTOR)
     exceeded = [
         f"{name}: {getattr(cost, name):.2f}, allowed are {getattr(limit, name):g}"
         for name in Cost.__struct_fields__
