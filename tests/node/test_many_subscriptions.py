@@ -28,6 +28,7 @@ def test_a_pass_of_a_node_delivers_a_limited_number_of_bytes(tmp_path, monkeypat
         passes[-1] += sum(len(each.result) for _, each in replies if isinstance(each, Event))
         return reply(driver, replies)
 
+    monkeypatch.setattr(events, "PAUSE_SECONDS", 0.1)  # longer than a pass, also on a busy host
     monkeypatch.setattr(NodeDriver, "run_pass", count_pass)
     monkeypatch.setattr(NodeDriver, "_reply", count_bytes)
 
@@ -48,4 +49,5 @@ def test_a_pass_of_a_node_delivers_a_limited_number_of_bytes(tmp_path, monkeypat
         return values
 
     assert asyncio.run(play()) == [LARGE] * 50
-    assert len(LARGE) < max(passes) < events.MAX_PASS_BYTES + 2 * len(LARGE)
+    # If the host stalls the node between a result and its pass, the pause ends there, and the pass has two shares.
+    assert len(LARGE) < max(passes) < 2 * (events.MAX_PASS_BYTES + len(LARGE))
