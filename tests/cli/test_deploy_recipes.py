@@ -90,7 +90,8 @@ def test_a_rehearsal_on_a_backup_shows_the_migrated_state(shop):
     (recipe,) = blocks("deploy", "Migrations", "sh")
     (shop.directory / "shop.py").write_text(example)
     assert '"2": true' in shop.type(recipe)
-    (shop.directory / "shop.py").write_text(example.split("assert")[0].replace('"PAID"', "Status.PAID"))
+    mistaken = example.split("assert")[0].replace("enums=[Status]", 'enums="names"').replace("status is", "status ==")
+    (shop.directory / "shop.py").write_text(mistaken)
     printed = shop.type(recipe.splitlines()[-1] + " 2>&1")
     assert '"2": false' in printed
     assert "write 'PAID' instead of <Status.PAID: 'paid'>" in printed
