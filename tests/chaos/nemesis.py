@@ -11,7 +11,7 @@ from typing import Any
 
 from octopii import Client, ConfigError, NotApplied, OutcomeUnknown
 from octopii.cli.exit_codes import EXIT_REFUSED
-from tests.chaos.clients import Recorder, Workload
+from tests.chaos.clients import STAYING, Recorder, Workload
 from tests.chaos.cluster import ELECTION_SECONDS, ChaosCluster
 
 RECOVERY_SECONDS = 60.0
@@ -363,7 +363,7 @@ class Nemesis:
 
 async def info_of(address: str) -> dict[str, Any]:
     """Return the status of the node at an address, or an empty dict if there is no reply."""
-    async with Client([address]) as client:
+    async with Client([address], limits=STAYING) as client:  # or the leader would answer for a node that ends
         with contextlib.suppress(NotApplied, OutcomeUnknown):
             return await client.node_status(timeout=1.0)
     return {}

@@ -10,14 +10,14 @@ from collections.abc import Callable, Collection
 from functools import partial
 from pathlib import Path
 
-from octopii import Client, NotApplied, OutcomeUnknown
+from octopii import Client
 from octopii.sim import Outcome, check_history
 from tests.chaos.blocking import dialling_early
 from tests.chaos.clients import Recorder, Workload
 from tests.chaos.cluster import ChaosCluster, complaints
 from tests.chaos.machine import chaos_model
 from tests.chaos.namespaces import NamespaceNetwork, remove_leftovers
-from tests.chaos.nemesis import Nemesis
+from tests.chaos.nemesis import Nemesis, info_of
 from tests.chaos.network import Network
 from tests.chaos.proxy import ProxyNetwork
 from tests.chaos.report import Report
@@ -126,11 +126,7 @@ async def _differences(cluster: ChaosCluster) -> list[str]:
     while time.monotonic() < deadline:
         applied = {}
         for node_id in cluster.processes:
-            async with Client([cluster.addresses[node_id]]) as client:
-                try:
-                    applied[node_id] = int((await client.node_status(timeout=2.0))["applied_index"])
-                except (NotApplied, OutcomeUnknown):
-                    applied[node_id] = -1
+            applied[node_id] = (await info_of(cluster.addresses[node_id])).get("applied_index", -1)
         if len(set(applied.values())) == 1 and -1 not in applied.values():
             return []
         await asyncio.sleep(0.05)

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from octopii import Client
+from tests.chaos.clients import STAYING
 from tests.cli.processes import invoke
 from tests.node.cluster import TIMEOUT
 from tests.support.processes import ProcessCluster, retried, toml
@@ -48,7 +49,7 @@ class Pods(ProcessCluster):
     async def status(self, position: int) -> dict:
         """Return the status of one process."""
         self.node(position).assert_running()
-        async with Client([self.addresses[position]]) as client:
+        async with Client([self.addresses[position]], limits=STAYING) as client:
             return await client.node_status(timeout=TIMEOUT)
 
     async def settled(self) -> list[int]:
