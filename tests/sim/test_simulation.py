@@ -65,6 +65,11 @@ def test_member_with_lost_writes_returns_to_members_that_have_caught_up(caplog):
     assert "has another history than its leader" in caplog.text
 
 
+@pytest.mark.heavy
+def test_job_that_starts_just_before_a_migration_is_checked_at_its_time():
+    assert Simulation(seed=222877637, profile="migrations").run().calls > 0
+
+
 @pytest.mark.slow
 def test_a_seed_decides_everything() -> None:
     """Two processes with different hash seeds have the same trace, byte for byte. Another seed has another trace."""
