@@ -69,6 +69,11 @@ def test_leader_with_slow_links_gives_way_while_a_follower_s_disk_hangs():
     assert (faults["hung disk"], faults["lasting slow links"]) == (1, 1)
 
 
+@pytest.mark.heavy
+def test_hold_for_a_standby_with_a_slow_disk_may_cover_half_of_the_timed_calls():
+    assert Simulation(seed=215245316, profile="sick rollouts").run().faults["lasting slow disk"] == 1
+
+
 BROKEN_RULES = {
     "lasting slow disk": "calls in time",
     "starvation": "calls in time",

@@ -4,6 +4,7 @@
     calls succeed         No call of a client that knows all nodes fails.
     calls in time         After `GRACE_SECONDS`, the median write and read of old and of new clients takes at most
                           `MAX_SLOWDOWN` times as long as before the fault. A dead node would make neither faster.
+                          Calls in a hold for a standby with a slow disk only have to succeed: the switch needs it.
     no needless election  Each sick node, and each restart, is a reason for `ELECTIONS_PER_REASON`.
     ready nodes answer    A node that says that it is ready answers a client that knows no other.
     rollouts go on        A rollout finishes, or says that it waits for a sick node.
@@ -92,10 +93,18 @@ class HealthyMajorityCheck:
         for kind in ("write", "read"):
             for age, user in (("old", self._old_client), ("new", self._new_client(kind))):
                 call = _call(user, writes=kind == "write")
-                self._probes[f"{kind} of {age} clients"].append(Probe(call, user.client.first_address))
+                if not self._is_held_for_slow_disk():
+                    self._probes[f"{kind} of {age} clients"].append(Probe(call, user.client.first_address))
         node = world.rng.choice(list(world.nodes.values()))
         if is_ready(node):
             self._ask_ready_node(node)
+
+    def _is_held_for_slow_disk(self) -> bool:
+        leader = self._cluster.leader
+        if leader is None or not (held_for := leader.replica.deploy.standby.standing.active.held_for):
+            return False
+        slow = (node for node in self._cluster.sick if node.up and node.slow_sync)
+        return any(node.replica.directory.local_program.name == held_for for node in slow)
 
     def _ask_ready_node(self, node: SimulatedNode) -> None:
         world = self._world
