@@ -43,6 +43,12 @@ def test_fields_rows_and_jobs_agree_in_every_profile(profile):
 
 
 @pytest.mark.heavy
+def test_concurrent_queries_end_within_the_timeout_of_a_run_with_slow_disks():
+    """The disks of this seed are so fast that a call has only 0.3 s."""
+    assert simulate(215245314, "slow disk").calls > 0
+
+
+@pytest.mark.heavy
 def test_fields_rows_and_jobs_agree_with_new_seeds(sweep):
     """The seed chooses the profile."""
     sweep(simulate)

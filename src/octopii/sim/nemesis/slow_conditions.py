@@ -11,6 +11,9 @@ from octopii.sim.world.links import LinkConditions
 PATIENCE = 4.0
 """Timeout of a call, as a multiple of its time at best."""
 
+WORK_SECONDS = 0.05
+"""Time that a call may need for everything but links and disks."""
+
 QUEUE_SECONDS = 0.5
 """Average time that a link needs for all open calls of one client, if the bandwidth is limited."""
 
@@ -38,7 +41,7 @@ class SlowConditions(msgspec.Struct, frozen=True, kw_only=True):
     def call_timeout(self, clients: int) -> float:
         """The time within which each call has to succeed."""
         # A call through a follower takes two round trips: one to the leader, and one from there to a quorum.
-        best = 4 * self.link.delay[1] + 0.05
+        best = 4 * self.link.delay[1] + WORK_SECONDS
         if self.has_limited_bandwidth:
             best += QUEUE_SECONDS * clients
         if self.sync_time is not None:
