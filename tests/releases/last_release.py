@@ -1,4 +1,4 @@
-"""Runs the last release's tests against the present source, with no edit but the one that all its users make:
+"""Runs the last release's tests against the present source:
 
     python -m tests.releases.last_release [PYTEST ARGUMENTS]
 
@@ -11,7 +11,6 @@ applies: then list the test there.
 """
 
 import os
-import re
 import shutil
 import subprocess
 import sys
@@ -65,88 +64,11 @@ LEFT_OUT = (
     # They expect one generation. Whether the name of the program begins a second one depends on the timing.
     "--deselect=tests/cli/test_archive.py::test_a_corrupt_snapshot_is_named",
     "--deselect=tests/cli/test_archive.py::test_a_directory_that_vanishes_is_noticed_at_the_next_write",
-    # Their plain functions need the event loop, which the changelog names as a break. They leave coroutines that were
-    # never awaited, and the warning about those fails whichever test comes next.
-    "--deselect=tests/client/api/test_elections.py::test_a_plain_function_may_need_the_loop",
-    "--deselect=tests/client/api/test_elections.py::test_a_plain_function_that_needs_the_loop_is_not_repeated_silently",
-    # It commits on a second thread, which the changelog names as a break. It then keeps the turn from later tests.
-    "--deselect=tests/sql/test_locking.py::test_a_holder_that_has_lost_its_turn_is_validated",
-    # Its reader chooses no consistency, which is a break too. The error of that thread would fail the next test.
-    "--deselect=tests/walrus/test_following.py::test_waiting_for_entries",
 )
 
-MOVED_NAMES = (
-    ("tests/conftest.py", "from octopii.compat import deprecation", "from octopii.base import warn as deprecation"),
-    ("tests/typed/test_member_names.py", "import BEFORE_SWITCH, set_within", "import set_within"),
-    *(
-        (f"tests/{name}.py", "environment.writes", "environment.effects")
-        for name in (
-            "sql/differential/members",
-            "sql/test_comparison",
-            "support/probe",
-            "typed/test_nan",
-            "typed/test_plain_python",
-            "typed/test_transactions",
-            "typed/test_unusual_records",
-        )
-    ),
-    *(
-        (f"tests/sql/{name}.py", f"machine._{member}", f"machine._octopii_file.{member}")
-        for member, names in {
-            "path": "differential/comparison test_checkpoints test_flags test_quick test_reads test_result_codes",
-            "writer": "test_budget test_checkpoints test_connection_state test_free_pages test_large_transactions "
-            "test_quick",
-            "reader": "test_known_reads",
-            "trial": "test_free_pages",
-        }.items()
-        for name in names.split()
-    ),
-    *((f"tests/sql/test_{name}.py", "checkpoints.IS_SUPPORTED", "True") for name in ("checkpoints", "free_pages")),
-    ("tests/django/test_project.py", "sql.state_machine.DJANGO", "sql.database_file.DJANGO"),
-    (
-        "tests/sql/test_flags.py",
-        'patch.setattr("octopii.sql.state_machine.cluster_version_of", lambda _: 5)',
-        "for node in cluster.nodes.values():\n"
-        '                patch.setattr(node._thread.state_machine.clock.octopii_environment, "cluster_version", 5)',
-    ),
-    ("tests/sql/test_reads.py", 'sql.SqliteStateMachine, "_holds_turn"', '"octopii.sql.client_queries.holds_turn"'),
-    ("tests/sql/test_budget.py", "environment.replay_advice", "environment.effects.replay_advice"),
-    ("tests/sql/test_free_pages.py", "prefers_in_place=False)", "prefers_in_place=False, on_step=bool)"),
-    ("tests/typed/test_canonical.py", "environment.jobs", "environment.effects.jobs"),
-    ("tests/replica/calls/ways_out.py", ").has_run_statement", ").query_run.has_run_statement"),
-    (
-        "tests/sql/test_frozen.py",
-        "machine.clock.octopii_environment.may_change_code = True\n    return machine",
-        "from octopii.machine_api.snapshot_options import MAY_CHANGE_CODE\n"
-        "    with MAY_CHANGE_CODE.given(machine.clock.octopii_environment, True):\n"
-        "        yield machine",
-    ),
-    (
-        "tests/typed/checked_reuse.py",
-        "standby.clock.octopii_environment.will_restore_again = True\n"
-        "    standby.restore(data)\n"
-        "    standby.clock.octopii_environment.will_restore_again = False",
-        "from octopii.machine_api.snapshot_options import RESTORE, RestoreOptions\n"
-        "    with RESTORE.given(standby.clock.octopii_environment, RestoreOptions(will_restore_again=True)):\n"
-        "        standby.restore(data)",
-    ),
-)
+MOVED_NAMES = ()
 """Files of the release that use an internal name which has moved, with the old text and the new one. Without these
 edits, their tests would fail although no behaviour has changed. Empty this when you add a release to `COMMITS`."""
-
-WITHOUT_CHOICE = re.compile(r"(class \w+\((?:[\w.]+, )*(?:octopii\.)?TypedStateMachine(?:, [\w.\[\]]+)*)\)")
-"""The head of a class, also within a string, that gets `transactional=False` as the upgrade demands. Remove this and
-`GENERATED_CLASSES` when you add a release to `COMMITS`."""
-
-GENERATED_CLASSES = (
-    ("tests/cli/test_check.py", '(", transactional=True", "")', '("transactional=True", "transactional=False")'),
-    (
-        "tests/typed/differential/classes.py",
-        '{"transactional": True} if transactional else {}',
-        '{"transactional": transactional}',
-    ),
-)
-"""Files that build such a class in another way, with the old text and the new one."""
 
 OPTIONS = ("-n", "3", "--dist=worksteal", "-m", "not heavy", "--randomly-seed=1", "--timeout=900", *LEFT_OUT)
 """The arguments of the command come later, and so override these options."""
@@ -175,20 +97,6 @@ def follow_moves(directory):
         text = (directory / name).read_text(encoding="utf-8")
         if old not in text:
             sys.exit(f"{name} has no line {old!r}; correct MOVED_NAMES in tests/releases/last_release.py")
-        (directory / name).write_text(text.replace(old, new), encoding="utf-8")
-
-
-def add_keyword(directory):
-    """Write `transactional=False` into the release's classes that have made no choice."""
-    for path in directory.rglob("*.py"):
-        text = path.read_text(encoding="utf-8")
-        path.write_text(WITHOUT_CHOICE.sub(r"\1, transactional=False)", text), encoding="utf-8")
-
-
-def add_keyword_to_generated(directory):
-    """Make the edits of `GENERATED_CLASSES` in the release's files."""
-    for name, old, new in GENERATED_CLASSES:
-        text = (directory / name).read_text(encoding="utf-8")
         (directory / name).write_text(text.replace(old, new), encoding="utf-8")
 
 
@@ -237,8 +145,6 @@ def main(arguments):
 
         (directory / "src").mkdir()  # a test of the Dockerfile checks that all that it copies exists
         follow_moves(directory)
-        add_keyword(directory)
-        add_keyword_to_generated(directory)
         check_installation(directory, ROOT / "src")
         print(f"running the tests of release {LAST_RELEASE} against {ROOT / 'src'}", flush=True)
         return run_tests(directory, SELECTION, [*OPTIONS, *arguments], PUBLIC_SELECTION)

@@ -12,7 +12,6 @@ from tests.releases.last_release import (
     OPTIONS,
     PUBLIC_SELECTION,
     SELECTION,
-    add_keyword,
     check_installation,
     find_files,
     follow_moves,
@@ -353,17 +352,3 @@ def test_most_released_tests_of_each_area_count_as_public(last_release, pattern)
     statements = [each for file in files for each in ast.parse((last_release / file).read_text()).body]
     tests = [each for each in statements if getattr(each, "name", "").startswith("test_")]
     assert sum(len(find_public_tests(last_release, file)) for file in files) > len(tests) / 2
-
-
-@pytest.mark.parametrize(
-    ("head", "edited"),
-    [
-        ("class Shop(TypedStateMachine):", "class Shop(TypedStateMachine, transactional=False):"),
-        ("class Shop(Mixin, TypedStateMachine):", "class Shop(Mixin, TypedStateMachine, transactional=False):"),
-        ("class Shop(TypedStateMachine, transactional=True):", "class Shop(TypedStateMachine, transactional=True):"),
-    ],
-)
-def test_only_a_class_without_a_choice_gets_the_keyword(tmp_path, head, edited):
-    (tmp_path / "shop.py").write_text(head)
-    add_keyword(tmp_path)
-    assert (tmp_path / "shop.py").read_text() == edited

@@ -27,10 +27,13 @@ class Tally(TypedStateMachine{keyword}):
         return self.counts[name]
 """
 
+KEYWORDS = {"2.0": ", transactional=False", "present": ", transactional=True"}
+"""What the class of `PROGRAM` chooses, in the releases that demand a choice."""
+
 
 @pytest.fixture(scope="module")
 def releases(tmp_path_factory):
-    """The environment that selects each release, with the module `tally`. Only the present one has the keyword."""
+    """The environment that selects each release, with the module `tally`."""
 
     class Releases(dict):
         def __missing__(self, name):  # most modules need only two of them
@@ -42,7 +45,7 @@ def releases(tmp_path_factory):
 def unpack(name, directory):
     """Put a release and the module `tally` into a directory, and return the environment that selects them."""
     release = {"PYTHONPATH": str(directory)}
-    (directory / "tally.py").write_text(PROGRAM.format(keyword="" if name in COMMITS else ", transactional=True"))
+    (directory / "tally.py").write_text(PROGRAM.format(keyword=KEYWORDS.get(name, "")))
     if name in COMMITS:
         require_history(name)
         unpack_source(name, directory)
