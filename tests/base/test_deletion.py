@@ -2,6 +2,7 @@
 
 import mmap
 import os
+import signal
 import sys
 
 import pytest
@@ -11,6 +12,7 @@ from octopii.base.deletion import delete_in_steps
 from octopii.replica.disk.snapshots import SnapshotStore
 from octopii.walrus import Log
 from octopii.walrus.filesystem import RealFileSystem
+from tests.support.waiting import wait_until
 
 DATA = b"0123456789" * 100
 
@@ -45,6 +47,32 @@ def test_so_does_a_snapshot_that_a_node_no_longer_needs(path, sizes):
         sizes.clear()
         store._remove([path.name])
         assert (sizes, path.exists()) == ([800, 400, 0], False)
+
+
+@on_linux
+def test_opening_the_file_during_its_lease_sends_no_fatal_signal(path, monkeypatch):
+    """The holder of a lease is told that somebody waits for it, by default with SIGIO, which ends a process."""
+    fcntl, call = deletion.fcntl, deletion.fcntl.fcntl
+    received = []
+
+    def open_during_the_lease(descriptor, *arguments):
+        call(descriptor, *arguments)
+        if arguments == (fcntl.F_SETLEASE, fcntl.F_WRLCK):
+            with pytest.raises(BlockingIOError):
+                os.open(f"/proc/self/fd/{descriptor}", os.O_RDONLY | os.O_NONBLOCK)
+
+    monkeypatch.setattr(fcntl, "fcntl", open_during_the_lease)
+    handlers = {
+        number: signal.signal(number, lambda number, _frame: received.append(number))
+        for number in (signal.SIGIO, signal.SIGURG)
+    }
+    try:
+        delete_in_steps(str(path))
+        wait_until(lambda: received)
+    finally:
+        for number, handler in handlers.items():
+            signal.signal(number, handler)
+    assert received == [signal.SIGURG]
 
 
 def test_reader_keeps_all_bytes(path):

@@ -5,6 +5,7 @@ of the log would wait for that, and all commands with them.
 """
 
 import os
+import signal
 import sys
 from contextlib import ExitStack, suppress
 
@@ -32,6 +33,9 @@ def free_in_steps(descriptor: int) -> None:
             status = os.fstat(descriptor)
             if status.st_nlink or status.st_size <= STEP_BYTES:  # an operator may keep a hard link as a backup
                 return
+            # If somebody opens the file during the lease, this process gets a signal. The default is SIGIO, which would
+            # end it, while SIGURG is ignored.
+            fcntl.fcntl(descriptor, fcntl.F_SETSIG, signal.SIGURG)
             # The system refuses this lease while any process has the file open through another descriptor.
             fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_WRLCK)
             fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_UNLCK)
