@@ -10,6 +10,7 @@ import pytest
 from octopii import Client
 from octopii.client.api import prefixes
 from octopii.client.api.store_calls import StoreCalls
+from octopii.errors import Overloaded
 from octopii.http import HttpServer
 from octopii.machines import KvStateMachine
 from octopii.store import store as store_module
@@ -111,6 +112,50 @@ def test_a_watch_continues_with_the_first_change_that_the_result_lacks(node, mon
     items = node.kv.get_prefix("account/")
     change = next(node.kv.watch_prefix("account/", after=items.revision))
     assert (change.key, int(change.value)) == (ACCOUNTS[0], int(items[ACCOUNTS[0]].value) - 1)
+
+
+@pytest.fixture
+def outpaced(node, monkeypatch):
+    """A node on which more changes after each read than fits in the next one."""
+    monkeypatch.setattr(store_module, "MAX_UPDATE_BYTES", 1)
+    transfer_after_each_read(monkeypatch)
+    return node
+
+
+@pytest.mark.slow_variants
+@pytest.mark.parametrize("reader", ["blocking", "stale", "limit", "asyncio"])
+def test_an_outpaced_reader_gets_an_error(outpaced, reader):
+    with pytest.raises(Overloaded, match="read fewer keys at once, with a longer prefix or a limit"):
+        READERS[reader](outpaced)
+
+
+@pytest.mark.slow
+def test_an_outpaced_reader_can_follow_the_advice(outpaced):
+    assert list(outpaced.kv.get_prefix("account/", limit=3)) == ACCOUNTS[:3]
+    assert list(outpaced.kv.get_prefix(ACCOUNTS[0])) == ACCOUNTS[:1]
+
+
+@pytest.mark.slow
+def test_an_outpaced_http_request_is_refused(outpaced):
+    with HttpServer(outpaced) as server:
+        response = request(server.url, "/v1/kv/account/?prefix=true")
+    assert (response.status, response.json["outcome"]) == (503, "not_applied")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["range", "export"])
+def test_an_outpaced_command_fails_and_prints_no_key(outpaced, command):
+    ran = invoke("kv", command, "account/", "--cluster", outpaced.address)
+    assert ran.returncode != 0
+    assert ran.stdout == b""
+    assert b"change faster than this client" in ran.stderr
+
+
+@pytest.mark.slow
+def test_a_mirror_is_not_outpaced(outpaced):
+    """Like every watch, it applies the changes that have come between its pages."""
+    amounts = [int(value) for value in read_a_mirror(outpaced)]
+    assert amounts[-1] == -amounts[0] > 0
 
 
 # --- on a store, with chosen writes between the reads -----------------------------------------------------------------
@@ -251,16 +296,16 @@ def test_changes_that_exceed_a_reply_are_read_in_several(filled):
 
 
 @pytest.mark.usefixtures("small_pages")
-def test_a_reader_that_cannot_keep_up_gets_all_keys_and_a_warning(filled, monkeypatch, caplog):
-    """A watch from the revision of the result still misses nothing."""
+def test_a_reader_that_cannot_keep_up_gives_up_after_its_last_pass(filled, monkeypatch):
     monkeypatch.setattr(store_module, "MAX_UPDATE_BYTES", 1)
-    state = filled()
+    state, starts = filled(), []
 
     def answer(message, _number):
         write(state, *(KeyChange(key, b"new") for key in ACCOUNTS))
-        return state.query(message)
+        page = state.query(message)
+        starts.append(ACCOUNTS[0] in decode_page(page).items)
+        return page
 
-    page, _ = read(GetPrefix("account/"), answer)
-    assert list(page.items) == ACCOUNTS
-    assert page.revision < min(item.revision for item in page.items.values()) + len(ACCOUNTS)
-    assert "may show part of a transaction" in caplog.text
+    with pytest.raises(Overloaded, match="'account/' change faster than this client can read them"):
+        read(GetPrefix("account/"), answer)
+    assert sum(starts) == prefixes.MAX_PASSES

@@ -12,6 +12,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from octopii.base.log_text import get_logger
+from octopii.errors import Overloaded
 from octopii.store.messages import GetPrefix, Item, Page
 
 MAX_PASSES: Final = 10
@@ -25,17 +26,23 @@ ReadPage = Callable[[GetPrefix], Awaitable[Page]]
 async def read_at_one_revision(read_page: ReadPage, query: GetPrefix) -> Page:
     """Return up to `query.limit` keys, however many pages they fill.
 
-    If they cannot be read at one revision, the result has that of its oldest page, from which a watch misses nothing.
+    Raises `Overloaded` if the writers stay ahead of this client.
     """
     pages = await _read_pass(read_page, query)
     passes = 1
     while len({page.revision for page in pages}) > 1:
         if any(page.kept is None for page in pages):
-            _warn(query, "a node still runs Octopii 1.8")
+            # Such a node cannot send only the changes, so a write to any key would fail the read until the upgrade has
+            # ended. The result has the revision of its oldest page, from which a watch misses nothing.
+            text = "the keys that begin with %r may show part of a transaction, because a node still runs Octopii 1.8"
+            logger.warning(text, query.prefix)
             break
         if passes == MAX_PASSES:
-            _warn(query, "they change faster than this client can read them; read fewer keys at once")
-            break
+            raise Overloaded(
+                f"the keys that begin with {query.prefix!r} change faster than this client can read them at one "
+                "revision; read fewer keys at once, with a longer prefix or a limit, or try again later",
+                limit="max_passes",
+            )
         pages = await _read_pass(partial(_read_update, read_page, _Known(pages)), query)
         passes += 1
     return _join(pages)
@@ -92,7 +99,3 @@ def _join(pages: list[Page]) -> Page:
         items.update(page.items)
         ttls.update(page.ttls)
     return Page(min(page.revision for page in pages), items, pages[-1].next, ttls)
-
-
-def _warn(query: GetPrefix, reason: str) -> None:
-    logger.warning("the keys that begin with %r may show part of a transaction, because %s", query.prefix, reason)
