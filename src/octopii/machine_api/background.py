@@ -49,6 +49,11 @@ class BackgroundQuery(ABC):
     def interrupt(self, reason: str) -> None:
         """Make `run` raise `QueryInterrupted` soon. Any thread may call this, at any time; it must not block."""
 
+    def holds_disk_space(self) -> bool:
+        """Whether much space in the scratch directory is only freed when this query has ended. Like `interrupt`, any
+        thread may call this while the query runs, and it must not block."""
+        return False
+
 
 class ConcurrentQuery(BackgroundQuery):
     """A call of the user's code, of which nothing has run yet. It goes to another thread even if it is observed."""

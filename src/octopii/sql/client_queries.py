@@ -99,6 +99,7 @@ class ClientQueries:
             message = Try(under_version(transaction, environment.cluster_version))
             if (reply := self._keep_other_trial(message, clock, now)) is not None:
                 return reply
+            file.shrink_log(environment)
         on_writer = partial(self._run_trial, now)
         return file.reader.run_trial(message, clock, time=now, on_writer=on_writer, end_trial=file.trial.end)
 

@@ -11,20 +11,22 @@ which see only what is committed (`engine/reads.py`).
 import os
 from collections.abc import Callable, Iterator
 from functools import cached_property
-from itertools import chain, count
+from itertools import count
 from typing import Final
 
 from octopii.environment import Environment
 from octopii.machine_api.snapshot_format import SQLITE_HEADER
 from octopii.machine_api.snapshot_options import MAY_CHANGE_CODE, RESTORE
 from octopii.sql.engine.calls import Functions, check_apsw
-from octopii.sql.engine.database import Database
+from octopii.sql.engine.checkpoints import trim_log
+from octopii.sql.engine.database import WAL_FILE_BYTES, Database
 from octopii.sql.engine.free_pages import has_few_free_pages
 from octopii.sql.engine.frozen import freeze
 from octopii.sql.engine.python_patterns import DJANGO_REGEXP, DJANGO_REGEXP_WITH_RE2
 from octopii.sql.engine.reads import Reader, delete_database
 from octopii.sql.engine.rebuild import IndexRebuild
 from octopii.sql.engine.trial import Trial
+from octopii.sql.engine.wal_limit import MAX_HELD_BYTES, log_size
 from octopii.sql.messages import Failure
 from octopii.sql.pages import ResultFiles
 from octopii.sql.uploads import UploadFile
@@ -147,10 +149,21 @@ class DatabaseFile:
         return upload if upload is not None and (upload.turn, upload.seed, upload.size) == (turn, seed, size) else None
 
     def shrink(self, environment: Environment) -> None:
-        """Return free pages to the disk, unless all of an upload would have to run again."""
+        """Return free pages and a long log to the disk, unless all of an upload would have to run again."""
+        self.shrink_log(environment)
         if self.upload is None and self.writer.should_shrink(is_disk_low=environment.is_disk_low()):
             self.trial.end()
             self.writer.shrink()
+
+    def shrink_log(self, environment: Environment) -> None:
+        """Empty a long log on a low disk.
+
+        The last read tries that when it ends, but fails if a trial is open. While the cluster refuses writes, no commit
+        comes that would end the trial.
+        """
+        if environment.is_disk_low() and self.upload is None and log_size(self.path) > MAX_HELD_BYTES:
+            self.trial.end()
+            trim_log(self.path, MAX_HELD_BYTES)
 
     # --- snapshots ----------------------------------------------------------------------------------------------------
 
@@ -165,7 +178,15 @@ class DatabaseFile:
             writer.shrink()
         pages = freeze(self.path, self._new_path(), prefers_in_place=is_awaited, on_step=environment.on_snapshot_step)
         upload = () if self.upload is None else self.upload.snapshot(self.upload.size)
-        return lambda: chain(pages, upload)
+        path = self.path  # a restore may replace the file meanwhile
+
+        def chunks() -> Iterator[bytes]:
+            yield from pages
+            # A snapshot holds the log like any read, so the reads that have ended meanwhile could not empty it.
+            trim_log(path, MAX_HELD_BYTES if environment.is_disk_low() else WAL_FILE_BYTES)
+            yield from upload
+
+        return chunks
 
     def restore(self, data: memoryview, environment: Environment, *, has_scripts: bool = False) -> IndexRebuild:
         """Replace the file by a snapshot, or by any other SQLite file. Raises `ValueError`.

@@ -3,6 +3,7 @@
 SQLite does it within the commit. After a large transaction that takes seconds, in which the node counts as stuck.
 """
 
+import os
 import threading
 import time
 from contextlib import closing, suppress
@@ -17,6 +18,28 @@ MAX_QUICK_PAGES = 8192
 
 PAUSE_SECONDS = 0.1
 """Minimum time between two threads. While a reader holds an old state, each of them ends without progress."""
+
+TRIM_MILLISECONDS = 100
+"""How long `trim_log` waits for a transaction or a quick read to end. Commands may wait for it meanwhile."""
+
+
+def trim_log(path: str, max_bytes: int) -> None:
+    """Empty a log above this size, unless it is in use. Commits would shrink it too, but a full disk gets none."""
+    with suppress(apsw.Error, OSError):  # a transaction, a read or another checkpoint is running, or the file is gone
+        if os.path.getsize(f"{path}-wal") > max_bytes:
+            with closing(open_for_checkpoints(path)) as connection:
+                pages, copied = connection.wal_checkpoint()  # commands do not wait for this part
+                if pages == copied:
+                    connection.set_busy_timeout(TRIM_MILLISECONDS)
+                    connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
+
+
+def open_for_checkpoints(path: str) -> apsw.Connection:
+    """Return a further connection to a database that exists."""
+    connection = apsw.Connection(path, flags=apsw.SQLITE_OPEN_READWRITE)
+    connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
+    connection.execute("PRAGMA synchronous=off").fetchall()  # this also opens the log
+    return connection
 
 
 class Checkpoints:

@@ -58,30 +58,13 @@ def freeze(path: str, spare_path: str, *, prefers_in_place: bool, on_step: Calla
 
 def _complete_file(path: str, max_pages: float) -> bool:
     """Move all commits into the file. Return False if they have too many pages, or a read or the disk prevents it."""
-    with suppress(apsw.Error), closing(_open_for_checkpoints(path)) as connection:
+    with suppress(apsw.Error), closing(checkpoints.open_for_checkpoints(path)) as connection:
         pages, copied = connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_NOOP)
         if pages - copied > max_pages:
             return False
         pages, copied = connection.wal_checkpoint()
         return pages == copied >= 0
     return False
-
-
-def _empty_long_log(path: str) -> None:
-    """Free the space of a huge transaction. The next commit would do that, but the database may be idle."""
-    with suppress(apsw.Error, OSError):  # a transaction, a read or another checkpoint is running, or the file is gone
-        if os.path.getsize(f"{path}-wal") > WAL_FILE_BYTES:
-            with closing(_open_for_checkpoints(path)) as connection:
-                pages, copied = connection.wal_checkpoint()  # commands do not wait for this part
-                if pages == copied:
-                    connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
-
-
-def _open_for_checkpoints(path: str) -> apsw.Connection:
-    connection = apsw.Connection(path, flags=apsw.SQLITE_OPEN_READWRITE)
-    connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
-    connection.execute("PRAGMA synchronous=off").fetchall()  # this also opens the log
-    return connection
 
 
 def _read_in_place(source: apsw.Connection) -> Iterator[bytes]:
@@ -107,7 +90,7 @@ def _read_copy(
             _copy_file(source, path, on_step)
         else:
             _copy_pages(source, path, on_step)
-        _empty_long_log(source_path)
+        checkpoints.trim_log(source_path, WAL_FILE_BYTES)  # the snapshot may need the space of a huge transaction
         shrink_copy(path)
         clear_overflow_pages(path, on_step)
         yield from _consume(path, on_step)

@@ -66,14 +66,14 @@ class FrozenRead(Watch):
     def __init__(self, results: ResultFiles, pool: ConnectionPool, wal: WalLimit) -> None:
         super().__init__(results, None)
         self._pool: Final = pool
-        self._wal: Final = wal
+        self.wal: Final = wal
         self._counts_steps = False
 
     def run(self, function: Callable[[], T], *, has_deadline: bool) -> T:
         """Call a function, which has to `freeze` before it calls `execute`. Raises `QueryInterrupted`."""
         self.has_deadline = has_deadline
         while True:
-            self._wal.begin_read(self._is_stopped, self.stop)
+            self.wal.begin_read(self._is_stopped, self.stop)
             try:
                 if not self.is_stopped:
                     result = self._run_once(function)
@@ -83,7 +83,7 @@ class FrozenRead(Watch):
                 if not self.is_stopped:  # otherwise the function may have caught the interruption, and raised this
                     raise
             finally:
-                self._wal.end_read(self.stop)
+                self.wal.end_read(self.stop)
 
             with self._lock:
                 if self.reason:

@@ -51,6 +51,10 @@ class ConcurrentMethod(ConcurrentQuery):
         """See the base class."""
         self._read.stop(reason)
 
+    def holds_disk_space(self) -> bool:
+        """See the base class."""
+        return self._read.wal.is_held()
+
     def run(self, *, has_deadline: bool) -> bytes:
         """See the base class."""
         HOST.has_read_time = False
