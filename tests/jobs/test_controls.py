@@ -576,7 +576,10 @@ def test_the_formats_of_version_3_are_as_documented(version):
     worker = [lease, "host", 7, [["task", "mail", "", limits]], 2, 0, [[job, "task", "acme"]], []]
     old = [job, "task", b"\x80", "queued", 0.0, START, START, 3, "", 0.0, 1, 0, 0, 0, b"", "error", "trace"]
     assert encode([5, job, [task], [worker], [], [["mail", True, 0, 0, 0]]]) in one.snapshot()
-    assert encode([6, [[*old, ["acme", True, 0.0, START + 9, 0], START, "host", "type", 0, 1, b"h"]]]) in one.snapshot()
+    assert (
+        encode([6, [[*old, ["acme", True, 0.0, START + 9, 0, b""], START, "host", "type", 0, 1, b"h"]]])
+        in one.snapshot()
+    )
     assert encode([7, [["task", "acme", [[60.0, 1]], 1, 60.0, limits]]]) in one.snapshot()
 
 

@@ -34,7 +34,7 @@ def numbering(source, signature="(self, x: X) -> None"):
     hint = source.rpartition("x: ")[2].partition(" = ")[0]
     method = f"    @command\n    def run{signature.replace('X', hint)}: ..."
     # Within the module, because it is gone afterwards, and annotations may be text.
-    describe = f"from {Numbering.__module__} import Numbering\nApp.run.numbering = Numbering(App.run)"
+    describe = f"from {Numbering.__module__} import Numbering\nApp.run.numbering = Numbering.from_method(App.run)"
     return load(f"{source}\n{method}\n{describe}").run.numbering
 
 
@@ -64,12 +64,12 @@ def test_a_call_carries_only_what_can_be_misread():
     """That is nothing for records with named fields, and for members whose values spell their names."""
     spelled = edited(types.TEXT_ENUM, "'o'", "'open'", "'f'", "'FROZEN'")
     assert [checked_head(numbering(each).encoded) for each in (types.TREE, types.MODELS, spelled)] == [b""] * 3
-    assert len(checked_head(Numbering(OLD.put).encoded)) < 34
+    assert len(checked_head(Numbering.from_method(OLD.put).encoded)) < 34
 
 
 def test_a_corrupt_numbering_conflicts():
     """No byte of it makes the comparison raise."""
-    own = Numbering(OLD.put)
+    own = Numbering.from_method(OLD.put)
     description, call = split_checked(checked_head(own.encoded, b"fields") + b"call")
     assert (*split_description(description), call) == (own.encoded, b"fields", b"call")
     assert "corrupt" in own.conflicts(own.encoded[:-1])[0]

@@ -8,7 +8,7 @@ import heapq
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from msgspec.structs import asdict, astuple, replace
+from msgspec.structs import asdict, replace
 
 from octopii.errors import CommandError, LeaseEnded
 from octopii.jobs.limits import MAX_TIMERS_PER_ENTRY
@@ -20,7 +20,6 @@ from octopii.jobs.messages import (
     WORK_SUBJECT,
     Claim,
     Claimed,
-    ClaimedJob,
     JobRecord,
     JobState,
     Outcome,
@@ -30,7 +29,7 @@ from octopii.jobs.task_jobs import MAX_LOSSES, SUSPECT_LOSSES, QueueEntry, TaskJ
 from octopii.jobs.workers import HandedJob, WorkerRecord, Workers
 
 MAX_CLAIMED_BYTES = 4 * MAX_PAYLOAD_BYTES
-"""Bytes of arguments and headers after which a claim takes no further job."""
+"""Bytes of arguments, headers and numberings after which a claim takes no further job."""
 
 VERSION_2_FIELDS = 7
 """Fields of a `ClaimedJob` under cluster version 2. A replay has to give the same digest of results."""
@@ -141,6 +140,8 @@ class Attempts:
                     earlier.append(HandedJob(job.id, job.at, job.changed_at, job.started_at, job.started_by))
                 jobs.append(self._start(job, worker))
                 size += len(job.arguments) + len(job.headers)
+                if job.options is not None:
+                    size += len(job.options.numbering)
             if more := len(jobs) == wanted or size >= MAX_CLAIMED_BYTES or expired >= MAX_TIMERS_PER_ENTRY:
                 break
         for job in hidden:
@@ -178,11 +179,11 @@ class Attempts:
         found = [entry for task in tasks if task.suspects and (entry := index.first_with_room(task, task.suspects))]
         return min(found) if found and all(index.jobs[job].losses < SUSPECT_LOSSES for job in own) else None
 
-    def _start(self, job: JobRecord, worker: WorkerRecord) -> ClaimedJob | tuple[Any, ...]:
+    def _start(self, job: JobRecord, worker: WorkerRecord) -> tuple[Any, ...]:
         states, attempt = self._states, job.attempts + 1
         if not states.has_controls:
             job = states.move(job, "running", worker=worker.lease, attempts=attempt)
-            return astuple(self._claimed(job))[:VERSION_2_FIELDS]
+            return self._claimed(job)[:VERSION_2_FIELDS]
         job = states.move(
             job, "running", worker=worker.lease, attempts=attempt, started_at=states.date, started_by=worker.name
         )
@@ -191,13 +192,14 @@ class Attempts:
             task.count_start(job.limit_key, states.monotonic)
         return self._claimed(job)
 
-    def _claimed(self, job: JobRecord) -> ClaimedJob:
-        """Return what the worker of a running job needs."""
+    def _claimed(self, job: JobRecord) -> tuple[Any, ...]:
+        """Return the fields of the `ClaimedJob` for the worker of a running job."""
         earlier = 0 if job.options is None else job.options.earlier_postponements
-        return ClaimedJob(
+        fields = (
             job.id, job.task, job.arguments, job.attempts, job.failures, job.enqueued_at, job.scheduled_at,
             self._states.has_controls, job.postponements, job.crashes, earlier, job.headers,
         )  # fmt: skip
+        return (*fields, job.numbering) if job.options and job.numbering else fields
 
     # --- outcomes -----------------------------------------------------------------------------------------------------
 
@@ -211,7 +213,13 @@ class Attempts:
         if state == "succeeded":
             self._index.tasks[job.task].record.succeeded += 1
             result = outcome.result if len(outcome.result) <= len(job.arguments) or self._has_room() else b""
-            states.move(job, state, outcome.seconds, result=result, error="", traceback="", error_type="", headers=b"")
+            options = job.options
+            if (options or outcome.numbering) and states.keeps_numberings:
+                options = job.with_numbering(outcome.numbering if result else b"").options
+            states.move(
+                job, state, outcome.seconds, result=result, error="", traceback="", error_type="", headers=b"",
+                options=options,
+            )  # fmt: skip
         elif not states.has_controls:
             traceback = outcome.traceback if self._has_room() else ""
             self._fail(job, state, outcome.seconds, failures=job.failures + 1, error=outcome.error, traceback=traceback)

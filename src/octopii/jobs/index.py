@@ -201,4 +201,4 @@ def _pending_options(job: JobRecord) -> JobOptions | None:
 def job_size(job: JobRecord) -> int:
     """Return the bytes that a job counts."""
     size = len(job.arguments) + len(job.key) + len(job.result) + len(job.error) + len(job.traceback) + len(job.headers)
-    return size if job.options is None else size + len(job.options.key)
+    return size if job.options is None else size + len(job.options.key) + len(job.options.numbering)

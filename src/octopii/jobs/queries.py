@@ -83,7 +83,7 @@ def _found(table: JobTable, job: JobRecord) -> FoundJob:
 
 
 def _summary(table: JobTable, job: JobRecord) -> FoundJob:
-    return _found(table, replace(job, arguments=b"", result=b"", traceback="", headers=b""))
+    return _found(table, replace(job, arguments=b"", result=b"", traceback="", headers=b"").with_numbering(b""))
 
 
 def _list(table: JobTable, query: ListJobs) -> JobPage:

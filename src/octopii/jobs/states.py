@@ -36,6 +36,8 @@ class JobStates:
         """Whether `JOB_CONTROLS_VERSION` is active. Until then, everything is applied as release 1.1 does."""
         self.keeps_places: bool = False
         """Whether `JOB_ORDER_VERSION` is active. A running job then has the `at` with which it was queued."""
+        self.keeps_numberings: bool = False
+        """Whether `JOB_NUMBERING_VERSION` is active. Until then, a job has none, as on a member of release 2.0."""
         self.changed_tasks: Final[dict[str, TaskJobs]] = {}
         """The tasks with limits or a pause that may have got, or lost, a job that can start."""
         for task in index.tasks.values():

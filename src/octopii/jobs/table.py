@@ -162,10 +162,14 @@ class JobTable:
                 raise StoreFull(text, limit="rate_keys")
         if len(index.jobs) - index.displaceable_jobs + jobs >= limits.jobs:
             raise self._full(f"it has {limits.jobs:,} jobs", "jobs")
-        if self.states.used_bytes + size_bytes + new.size_bytes > limits.size_bytes:
+        if self.states.used_bytes + size_bytes + self.size_bytes(new) > limits.size_bytes:
             raise self._full(f"its jobs have {limits.size_bytes:,} bytes", "job_bytes")
         if task is None and new.task not in tasks:
             self._check_new_tasks(len(tasks) + 1)
+
+    def size_bytes(self, new: Enqueue) -> int:
+        """Return the bytes that a new job counts under the active cluster version."""
+        return new.size_bytes if self.states.keeps_numberings else new.size_bytes - len(new.numbering)
 
     def check_worker(self, command: AddWorker) -> None:
         """Raise `StoreFull` if there is no room for a worker."""
@@ -210,6 +214,8 @@ class JobTable:
             states.monotonic + command.delay, states.date, states.date, command.priority, command.key, scheduled_at,
             headers=command.headers,
         )  # fmt: skip
+        if command.numbering and states.keeps_numberings:
+            job = job.with_numbering(command.numbering)
         if command.options is not None:
             job = self._with_options(job, command, command.options)
             if command.is_unique and (found := task.unique.get((job.limit_key, job.arguments))) is not None:
@@ -227,7 +233,9 @@ class JobTable:
         # An expiry is a date, so its delay has to be one too. Otherwise an outage would end the job before it is due.
         due_at = given.at or (now + command.delay if given.expires else 0.0)
         expires_at = due_at + given.expires if given.expires else 0.0
-        options = JobOptions(given.key, command.is_unique, due_at if due_at > now else 0.0, expires_at)
+        options = JobOptions(
+            given.key, command.is_unique, due_at if due_at > now else 0.0, expires_at, 0, job.numbering
+        )
         return replace(job, options=options, state="delayed" if options.due_at else job.state)
 
     def _merge(self, waiting: JobRecord, new: JobRecord) -> JobRecord:
@@ -247,12 +255,12 @@ class JobTable:
         return due_at or self.states.date + job.at - self.states.monotonic
 
     def _enqueue_many(self, command: EnqueueMany) -> list[int]:
-        shared = command.delay, command.priority, "", command.options, command.headers
+        shared = command.delay, command.priority, "", command.options, command.headers, command.numbering
         jobs = [Enqueue(command.task, command.queue, each, *shared) for each in command.arguments]
         size_bytes = 0
         for position, job in enumerate(jobs):
             self.check(job, position, size_bytes)
-            size_bytes += job.size_bytes
+            size_bytes += self.size_bytes(job)
         return [self.enqueue(job) for job in jobs]
 
     def _enqueue_tick(self, tick: Tick, last: int) -> int:
@@ -290,7 +298,8 @@ class JobTable:
     def _retry(self, job: JobRecord) -> bool:
         if job.state not in ("failed", "cancelled"):
             return False
-        kept = JobOptions(job.limit_key, earlier_postponements=job.postponements)  # it runs now, whatever else waits
+        # It runs now, whatever else waits.
+        kept = JobOptions(job.limit_key, earlier_postponements=job.postponements, numbering=job.numbering)
         options = None if kept == JobOptions() else kept
         cleared = {} if job.attempts else {"error": "", "error_type": ""}  # it may have expired
         self.states.move(job, "queued", 0.0, failures=0, losses=0, crashes=0, options=options, **cleared)

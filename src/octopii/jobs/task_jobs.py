@@ -70,7 +70,7 @@ class TaskJobs:
         self.unique: Final[dict[tuple[str, bytes], int]] = {}
         """The unique jobs that wait for their first attempt, by their key and arguments."""
         self.unfit: Final[set[int]] = set()
-        """The waiting jobs that a worker has postponed for an unknown parameter or field. Only the status may use
+        """The waiting jobs that a worker has postponed because of their arguments. Only the status may use
         them, because no snapshot has them: a node that has loaded one learns of a job at its next postponement."""
         self.workers: Final[dict[int, DeclaredTask]] = {}
         """What each worker that runs the task has declared, by its lease."""

@@ -93,7 +93,8 @@ class Claims:
                 kept.append(outcome.job)
             else:
                 outcomes.append(outcome)
-                size += OUTCOME_BYTES + len(outcome.result) + 4 * (len(outcome.error) + len(outcome.traceback))
+                size += OUTCOME_BYTES + len(outcome.result) + len(outcome.numbering)
+                size += 4 * (len(outcome.error) + len(outcome.traceback))
         self._sequence += 1
         self.handed, self._waits_for, self.next_wait = None, 0, math.inf
         self._may_find_jobs &= not room

@@ -13,9 +13,10 @@ from octopii.jobs.tasks import RunningJob, Task
 class HookedCall:
     """One call of a task inside the hooks."""
 
-    def __init__(self, task: Task[..., Any], arguments: bytes, job: RunningJob) -> None:
+    def __init__(self, task: Task[..., Any], arguments: bytes, job: RunningJob, numbering: bytes = b"") -> None:
         self._task = task
         self._arguments = arguments
+        self._numbering = numbering
         self._job = job
         self._entered: list[Generator[object, None, object]] = []
         self._process = os.getpid()
@@ -37,7 +38,7 @@ class HookedCall:
                     raise RuntimeError(f"{generator.__name__}() has @around_job, but has ended without a yield")
                 self._entered.append(generator)
             self.inner_context = contextvars.copy_context()
-            result = self._task._call(self._arguments)
+            result = self._task._call(self._arguments, self._numbering)
             if inspect.isawaitable(result):
                 return self._finish(result)
         except BaseException as error:

@@ -1,4 +1,4 @@
-"""Numberings: the part of a method's types that another program can misread without any error.
+"""Numberings: the part of the types of a method or a task that another program can misread without any error.
 
 An enum is encoded as its value, and a `NamedTuple` or an `array_like` struct as positions. A numbering has a short hash
 of each name and of its value or position, and the ways that lead to them from the parameters and the result. Names of
@@ -10,7 +10,7 @@ fields never conflicts with an earlier one, whatever the hashes are.
 
 from collections.abc import Iterator
 from types import GenericAlias
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Self
 
 import msgspec
 from xxhash import xxh32_digest, xxh32_intdigest
@@ -33,20 +33,27 @@ class _Node(NamedTuple):
 
 
 class Numbering:
-    """The numbering of one method. `encoded` is empty if nothing in its types can be misread."""
+    """The numbering of some types. `encoded` is empty if nothing in them can be misread."""
 
-    def __init__(self, method: Method[..., Any]) -> None:
-        try:
-            parameters = GenericAlias(tuple, tuple(method.parameters.values()))
-            shape = shape_from_type(GenericAlias(tuple, (parameters, method.result_type)))
-        except TypeError:  # a call of the method reports it
-            shape = [ShapeNode("None")]
-        self._nodes = _nodes(shape)
+    def __init__(self, *hints: Any) -> None:
+        self._nodes = _nodes(shape_from_type(GenericAlias(tuple, hints)))
         described = [(b"".join(node.pairs), node.ways) for node in self._nodes]
         self.encoded: Final = msgspec.msgpack.encode(described) if described else b""
 
-    def conflicts(self, other: bytes) -> list[str]:
-        """Return what a caller with the encoded numbering `other` means differently, as sentences."""
+    @classmethod
+    def from_method(cls, method: Method[..., Any]) -> Self:
+        """Return the numbering of a method's parameters and result."""
+        try:
+            return cls(GenericAlias(tuple, tuple(method.parameters.values())), method.result_type)
+        except TypeError:  # a call of the method reports it
+            return cls(None)
+
+    def conflicts(self, other: bytes, *, is_job: bool = False) -> list[str]:
+        """Return what a caller or a job with the encoded numbering `other` means differently, as sentences.
+
+        A number with another name may be another member, or only a renamed one. A caller is refused for that, and can
+        repeat its call. A job cannot, so it conflicts only if a name has another number.
+        """
         found: dict[str, None] = {}
         try:
             nodes = _decode(other)
@@ -54,7 +61,7 @@ class Numbering:
             seen = set(pending)
             for own, at in pending:  # it grows
                 node, (pairs, ways) = self._nodes[own], nodes[at]
-                found |= dict.fromkeys(_conflicts(node, pairs))
+                found |= dict.fromkeys(_conflicts(node, pairs, is_job))
                 further = [(inner, ways[way]) for way, inner in node.ways.items() if way in ways]
                 pending += [each for each in dict.fromkeys(further) if each not in seen]
                 seen.update(further)
@@ -118,7 +125,7 @@ def _is_text(node: ShapeNode) -> bool:
     return any(isinstance(value, str) for value in node.members.values())
 
 
-def _conflicts(node: _Node, described: bytes) -> Iterator[str]:
+def _conflicts(node: _Node, described: bytes, is_job: bool) -> Iterator[str]:
     theirs = {described[at : at + _PAIR_BYTES] for at in range(0, len(described), _PAIR_BYTES)}
     other, shared = theirs - node.pairs.keys(), theirs & node.pairs.keys()
     names = {pair[:_HASH_BYTES] for pair in other}
@@ -128,6 +135,6 @@ def _conflicts(node: _Node, described: bytes) -> Iterator[str]:
     for pair, (name, value) in node.pairs.items():
         label = f"{node.type.name}.{name} has the {place} {value!r}"
         if pair not in shared and pair[:_HASH_BYTES] in names:
-            yield f"{label}, but another one for the caller"
-        elif pair[_HASH_BYTES:] in values and not _is_text(node.type):
+            yield f"{label}, but another one {'in the job' if is_job else 'for the caller'}"
+        elif pair[_HASH_BYTES:] in values and not _is_text(node.type) and not is_job:
             yield f"{label}, which is another {part} for the caller"
