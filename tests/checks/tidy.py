@@ -68,6 +68,7 @@ WORLD_EXCEPTIONS: dict[str, frozenset[str]] = {
     "src/octopii/sim/filesystem.py": frozenset({"threading"}),  # a lock, for the threads of a `Walrus`
     "src/octopii/walrus/walrus.py": frozenset({"_thread", "threading", "time"}),
     "src/octopii/walrus/async_walrus.py": frozenset({"asyncio"}),
+    "src/octopii/walrus/consumers.py": frozenset({"asyncio", "threading"}),
     "src/octopii/walrus/follower.py": frozenset({"asyncio", "threading", "time"}),
     "src/octopii/walrus/filesystem.py": frozenset({"mmap", "fcntl", "os", "open", "io"}),
 }

@@ -162,8 +162,8 @@ def forget_poison(right: Function) -> Function:
 def save_cursors_early(right: Function) -> Function:
     """`AtLeastOnce` saves a cursor before the program has processed the entries."""
 
-    def wrong(cursors: Any, catalog: Any, consistency: Any) -> None:
-        right(cursors, catalog, consistency)
+    def wrong(cursors: Any, catalog: Any, consistency: Any, current_consumer: Any) -> None:
+        right(cursors, catalog, consistency, current_consumer)
         cursors._reads_again = False
 
     return wrong

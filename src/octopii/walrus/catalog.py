@@ -11,22 +11,33 @@ Later records override earlier ones. When the catalog has grown, it is rewritten
 before it, so that reading all of it on opening stays cheap.
 
 `StrictlyAtOnce` saves a cursor before a read returns its entries. `AtLeastOnce` saves it only for entries that a later
-call has shown to be processed, after every n of them.
+call has shown to be processed, after every n of them. A read shows that only for the thread or task that makes it.
 """
 
 import contextlib
 import struct
+from collections.abc import Callable
 from typing import Final
 
 import msgspec
 
 from octopii.errors import InvalidTopic, LogFull
-from octopii.walrus.topic import Cursor, Topic
+from octopii.walrus.topic import ConsumerRef, Cursor, Topic
 from octopii.walrus.writer import Writer
 
 MAX_NAME_BYTES: Final = 1024  # of a topic or cursor name in UTF-8
 
 _MIN_BLOCKS: Final = 4  # a catalog of up to this many blocks is not rewritten
+
+MAX_OVERTAKING_ENTRIES: Final = 100_000
+"""Entries that others may read after a consumer's last read, before that read counts as processed all the same.
+
+An idle thread of a pool looks like one at work, and may never read again. Without a limit, it would keep the cursor
+from being saved and the topic from being trimmed. With this one, an entry may take 100 s while 1,000 a second pass.
+"""
+
+MAX_OVERTAKING_BATCHES: Final = 100
+"""The same in multiples of that read, if this is more. Otherwise a few large batches would reach the limit at once."""
 
 _HEAD = struct.Struct("<BI")
 _CURSOR = struct.Struct("<BIQQ")
@@ -190,6 +201,11 @@ class AtLeastOnce(msgspec.Struct, frozen=True):
     Entries count as processed when you read again with the same cursor, call `commit`, or close the log while no
     exception is being handled. The cursor is saved after every `persist_every` processed entries. So a crash repeats
     the last read, and fewer than `persist_every` entries before it.
+
+    If threads or tasks share a cursor, a crash repeats everything from the oldest of their last reads. Such a read
+    counts as processed when its own thread or task reads again or ends, even with an exception. An idle thread may do
+    neither, so the read also counts once the others have read 100,000 further entries, and 100 times as many as it has
+    returned. `commit` and `close` confirm the reads of all threads and tasks.
     """
 
     persist_every: int
@@ -206,8 +222,9 @@ Consistency = StrictlyAtOnce | AtLeastOnce
 class Cursors:
     """Moves cursors and saves them in the catalog."""
 
-    def __init__(self, catalog: Catalog, consistency: Consistency) -> None:
+    def __init__(self, catalog: Catalog, consistency: Consistency, current_consumer: Callable[[], ConsumerRef]) -> None:
         self._catalog = catalog
+        self._current_consumer = current_consumer
         self._reads_again = isinstance(consistency, AtLeastOnce)
         self._every = consistency.persist_every if isinstance(consistency, AtLeastOnce) else 1
 
@@ -224,41 +241,55 @@ class Cursors:
         cursor = topic.cursors.get(name)
         return cursor is None or cursor.processed == cursor.offset
 
-    def advance(self, topic: Topic, name: str, offset: int) -> None:
-        """Move a cursor past the entries that a read is about to return, and save it when that is due."""
+    def advance(self, topic: Topic, name: str, start: int, stop: int) -> None:
+        """Move a cursor from its `position`, `start`, past the entries that a read is about to return.
+
+        The cursor is saved when that is due.
+        """
         cursor = topic.cursors.get(name)
         if cursor is None:
             cursor = topic.cursors[name] = Cursor(topic.trim_offset, -1)
-        before = cursor.offset, cursor.processed
-        # Whoever reads on has processed what the last read returned. What this one returns can still get lost.
-        cursor.processed = max(cursor.offset, topic.trim_offset) if self._reads_again else offset
-        cursor.offset = offset
-        try:
-            if cursor.processed - max(cursor.saved, topic.trim_offset) >= self._every:
-                self._catalog.save(topic, name, cursor.processed)
-            elif not is_saved(cursor):
-                # If a crash lost a new cursor, `processed_offset` would no longer wait for its reader. The read itself
-                # does not need this record, so a full disk leaves it to the next read.
-                with contextlib.suppress(LogFull):
-                    self._catalog.save(topic, name, cursor.processed)
-        except BaseException:
-            # The caller gets an error instead of the entries, so they were not read.
-            cursor.offset, cursor.processed = before
-            raise
+        if self._reads_again:
+            # Whoever reads on has processed what its own last read returned. What this one returns can still get lost.
+            consumer = self._current_consumer()
+            last_reads = cursor.last_reads
+            last_reads.pop(consumer, None)
+            processed = _release_finished_reads(last_reads, topic.trim_offset, start) if last_reads else start
+        else:
+            processed = stop
+
+        # The save comes before the move. If it fails, the caller gets an error instead of the entries.
+        if processed - max(cursor.saved, topic.trim_offset) >= self._every:
+            self._catalog.save(topic, name, processed)
+        elif cursor.saved < 0:
+            # If a crash lost a new cursor, `processed_offset` would no longer wait for its reader. The read itself
+            # does not need this record, so a full disk leaves it to the next read.
+            with contextlib.suppress(LogFull):
+                self._catalog.save(topic, name, processed)
+        cursor.processed = processed
+        cursor.offset = stop
+        if stop > start and self._reads_again:
+            last_reads[consumer] = range(start, stop)
 
     def commit(self, topic: Topic, name: str, offset: int) -> None:
-        """Set a cursor, and save it."""
+        """Set a cursor, and save it. The program decides here what is processed, whichever consumer has read it."""
         cursor = topic.cursors.get(name)
         if cursor is None:
             cursor = topic.cursors[name] = Cursor(topic.trim_offset, -1)  # it stays there if the disk is full
         self._catalog.save(topic, name, offset)
         cursor.offset = cursor.processed = offset
+        cursor.last_reads.clear()
 
     def on_truncate(self, topic: Topic, offset: int) -> None:
         """Move cursors beyond `offset` back to it, because the entries from there on were dropped."""
         for name, cursor in topic.cursors.items():
             cursor.offset = min(cursor.offset, offset)
             cursor.processed = min(cursor.processed, offset)
+            cursor.last_reads = {
+                consumer: range(read.start, min(read.stop, offset))
+                for consumer, read in cursor.last_reads.items()
+                if read.start < offset
+            }
             if cursor.saved > offset:
                 self._catalog.save(topic, name, offset)
 
@@ -283,3 +314,20 @@ class Cursors:
                     cursor.processed = cursor.offset
                 if cursor.processed != cursor.saved:
                     self._catalog.save(topic, name, cursor.processed)
+
+
+def _release_finished_reads(last_reads: dict[ConsumerRef, range], first_offset: int, position: int) -> int:
+    """Forget the oldest reads that count as processed. Return the first offset still in work, or else `position`.
+
+    The search ends at the first read in work, so that its cost does not grow with the number of consumers.
+    """
+    while last_reads:
+        reference, read = next(iter(last_reads.items()))
+        consumer = reference()
+        is_alive = consumer is not None and not consumer.done()
+        is_trimmed = read.stop <= first_offset
+        is_overtaken = position - read.stop >= max(MAX_OVERTAKING_ENTRIES, MAX_OVERTAKING_BATCHES * len(read))
+        if is_alive and not is_trimmed and not is_overtaken:
+            return max(read.start, first_offset)
+        del last_reads[reference]
+    return position

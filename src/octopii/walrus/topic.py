@@ -3,25 +3,39 @@
 import sys
 from array import array
 from bisect import bisect_right
-from typing import Final, NamedTuple
+from collections.abc import Callable
+from typing import Final, NamedTuple, Protocol
 
 from octopii.walrus.filesystem import File, MappedBuffer
 from octopii.walrus.format import NO_BLOCK, block_seed, table_bytes
+
+
+class Consumer(Protocol):
+    """A thread or a task that reads with a cursor."""
+
+    def done(self) -> bool:
+        """Return whether it has ended."""
+
+
+ConsumerRef = Callable[[], Consumer | None]
+"""A weak reference, because a task that has ended still holds its result, which may be a large batch."""
 
 
 class Cursor:
     """A named read position.
 
     `offset` is the next entry to read. The entries below `processed` are known to have been processed; only these may
-    be saved. `saved` is the offset in the catalog (-1: none).
+    be saved. `saved` is the offset in the catalog (-1: none). Under `AtLeastOnce`, `last_reads` has the offsets on
+    which each consumer may still be working, in ascending order.
     """
 
-    __slots__ = ("offset", "processed", "saved")
+    __slots__ = ("last_reads", "offset", "processed", "saved")
 
     def __init__(self, offset: int, saved: int) -> None:
         self.offset: int = offset
         self.processed: int = offset
         self.saved: int = saved
+        self.last_reads: dict[ConsumerRef, range] = {}
 
 
 class FollowerPosition:
