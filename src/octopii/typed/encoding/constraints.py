@@ -96,10 +96,21 @@ def warn_of_records(codec: Codec, warn: Callable[[str], None] = warn_of_ignored)
                 warn(f"{cls.__name__}.{name}")
 
 
-def stored_bounds(metadata: tuple[Any, ...]) -> tuple[dict[str, Any], bool]:
-    """Return the bounds that a stored value with this metadata has to meet, and whether it has further constraints."""
+class StoredBounds(NamedTuple):
+    """The `bounds` that a stored value has to meet, and what else its type declares."""
+
+    bounds: dict[str, Any]
+    has_others: bool
+    """Whether it has constraints that are no bounds."""
+    has_dropped: bool
+    """Whether it has bounds that are left out, because a validator follows them."""
+
+
+def stored_bounds(metadata: tuple[Any, ...]) -> StoredBounds:
+    """Return the bounds of a stored value with this metadata."""
     metas = [each for each in metadata if isinstance(each, Meta)]
     has_others = not all(_is_replaced(name, metas) for name in find_other_constraints(metadata))
+    has_dropped = False
     bounds: dict[str, Any] = {}
     for item in metadata:
         bounds |= {
@@ -110,8 +121,9 @@ def stored_bounds(metadata: tuple[Any, ...]) -> tuple[dict[str, Any], bool]:
         }
         # Pydantic checks the bounds so far before this item converts the value, so the result need not meet them.
         if bounds and _may_convert_afterwards(item):
-            bounds, has_others = {}, True
-    return bounds, has_others
+            bounds = {}
+            has_dropped = True
+    return StoredBounds(bounds, has_others, has_dropped)
 
 
 def _may_convert_afterwards(item: Any) -> bool:

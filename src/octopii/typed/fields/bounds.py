@@ -133,7 +133,9 @@ class StateBounds:
         members: Members = {}
         simple: dict[type, list[tuple[Any, dict[str, Any]]]] = defaultdict(list)
         for member in _union_members(hint):
-            bounds, has_others = stored_bounds(member.metadata)
+            bounds, has_others, has_dropped = stored_bounds(member.metadata)
+            if has_dropped:  # also in a dataclass of pydantic, which does not check what a command assigns to it
+                self.unchecked.append(where)
             if has_others:
                 unchecked.append(where)
             if member.origin is Literal:
