@@ -1,5 +1,6 @@
 """A client without addresses in a task finds the cluster that was given to `octopii worker`."""
 
+import contextlib
 import importlib
 import os
 import sys
@@ -7,7 +8,7 @@ import sys
 import pytest
 from sqlalchemy import create_engine
 
-from octopii import BlockingClient, ConfigError
+from octopii import BlockingClient, ConfigError, JobFailed, task
 from octopii.cli.common import Cluster
 from tests.node.certificates import Certificates
 from tests.node.cluster import free_addresses
@@ -61,6 +62,47 @@ def test_a_task_uses_the_address_and_the_files_of_its_worker(tmp_path, monkeypat
         client.kv.put("original", "text")
         client.enqueue(copy).result(TIMEOUT_SECONDS)
         assert client.kv.get("copy").value == client.kv.get("original").value
+
+
+ON_A_THREAD = """
+from concurrent.futures import ThreadPoolExecutor
+from octopii import BlockingClient, task
+
+shared = BlockingClient()
+shared.kv.put("imported", "yes")
+
+def delete() -> None:
+    with BlockingClient() as client:
+        client.kv.delete("orders")
+
+@task(name="clean")
+def clean(on_thread: bool) -> None:
+    if on_thread:
+        ThreadPoolExecutor().submit(delete).result()
+    else:
+        shared.kv.delete("orders")
+"""
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("pool", ["--concurrency=1", "--processes=1"])
+def test_neither_a_job_nor_its_thread_calls_the_cluster_of_the_variable(tmp_path, monkeypatch, octopii_cluster, pool):
+    """The module may still call that cluster while it is imported."""
+
+    @task(name="clean")
+    def clean(on_thread: bool) -> None: ...
+
+    staging, production = octopii_cluster(None, nodes=1), octopii_cluster(None, nodes=1)
+    production.client.kv.put("orders", "many")
+    (tmp_path / "cleaner.py").write_text(ON_A_THREAD)
+    monkeypatch.setenv("OCTOPII_CLUSTER", production.addresses[1])
+    arguments = ["cleaner", "--cluster", staging.addresses[1], pool]
+    with contextlib.closing(WorkerProcess(arguments, tmp_path / "log", cwd=tmp_path)) as worker:
+        worker.start()
+        for on_thread in (True, False):
+            with pytest.raises(JobFailed, match="ConfigError: a job's client without addresses"):
+                staging.client.enqueue(clean, on_thread).result(TIMEOUT_SECONDS)
+    assert set(production.client.kv.get_prefix("")) == {"imported", "orders"}
 
 
 def test_the_variable_wins_even_if_the_module_sets_it(monkeypatch):

@@ -9,6 +9,7 @@ import subprocess
 import pytest
 
 from octopii import task
+from octopii.jobs.tasks import WorkerCluster
 from octopii.worker import processes
 from octopii.worker.child_messages import Ready, encode_message
 from octopii.worker.processes import MAX_FAILED_STARTS, ProcessPool
@@ -39,6 +40,7 @@ def run_pool(spawn, scenario, max_memory=None):
         before, errors = len(os.listdir("/dev/fd")), []
         pool = ProcessPool(spawn, 1, ["work"], max_jobs=None, max_memory=max_memory)
         pool.open(lambda: None, errors.append)
+        pool.on_lease(15.0, WorkerCluster(b"id", "node:5001"))
         try:
             await scenario(pool, errors)
         finally:

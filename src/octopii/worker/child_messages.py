@@ -1,6 +1,6 @@
 """What a worker and its child process send each other over a socket: a length of four bytes, and then MessagePack.
 
-    parent: ClaimedJob       child: Ready or CannotStart, once; then for each job Began, perhaps Overdue, and Ended
+    parent: Start    child: Ready or CannotStart, once; then for each job Began, perhaps Overdue, and Ended
 
 A child exits when its parent closes the socket.
 """
@@ -9,9 +9,17 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from octopii.jobs.messages import Outcome
+from octopii.jobs.messages import ClaimedJob, Outcome
+from octopii.jobs.tasks import WorkerCluster
 
 LENGTH_BYTES = 4
+
+
+class Start(msgspec.Struct):
+    """The child has to run this job."""
+
+    job: ClaimedJob
+    cluster: WorkerCluster
 
 
 class Ready(msgspec.Struct, tag=True):

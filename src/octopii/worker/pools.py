@@ -5,8 +5,9 @@ import threading
 from collections.abc import Callable
 from typing import Any, Protocol
 
+from octopii.client.cluster_check import ClusterCheck
 from octopii.jobs.messages import ClaimedJob, Outcome
-from octopii.jobs.tasks import Task
+from octopii.jobs.tasks import Task, WorkerCluster
 from octopii.worker.attempts import Attempt, LocalAttempt
 from octopii.worker.stalls import StallWatcher
 
@@ -18,8 +19,8 @@ class Pool(Protocol):
         """Begin. `on_room` is called when `room` grows by itself, and `on_error` if the pool cannot go on."""
         ...
 
-    def on_lease(self, ttl: float) -> None:
-        """The worker has a new lease."""
+    def on_lease(self, ttl: float, cluster: WorkerCluster) -> None:
+        """The worker has a new lease in this cluster."""
         ...
 
     def room(self, unused: int) -> int:
@@ -44,7 +45,9 @@ class Pool(Protocol):
 class ThreadPool:
     """Runs coroutines on the loop, and plain functions on threads that do not keep the process alive."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, owns_process: bool = False) -> None:
+        self._owns_process = owns_process
+        self._cluster: WorkerCluster | None = None
         self._work: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._threads = 0
         self._attempts = 0  # whose code has not ended
@@ -53,9 +56,12 @@ class ThreadPool:
     def open(self, on_room: Callable[[], None], on_error: Callable[[Exception], None]) -> None:
         """Do nothing: threads start when jobs need them."""
 
-    def on_lease(self, ttl: float) -> None:
+    def on_lease(self, ttl: float, cluster: WorkerCluster) -> None:
         """Watch for calls that keep the worker from renewing the lease."""
         self._stalls.watch(ttl)
+        self._cluster = cluster
+        if self._owns_process:
+            ClusterCheck.of_process = cluster
 
     def room(self, unused: int) -> int:
         """There is a thread for every job."""
@@ -77,7 +83,7 @@ class ThreadPool:
 
         self._stalls.on_start(job)
         attempt = LocalAttempt(job, task, on_outcome, end)
-        attempt.start(self._run)
+        attempt.start(self._run, self._cluster)
         self._attempts += 1
         return attempt
 
