@@ -123,7 +123,7 @@ workers:
 
 # Continuous backup; see docs/backups.md. Its other settings go into `config`.
 archive:
-  # Such as s3://bucket/shop. Empty: none.
+  # Such as s3://bucket/shop, or the mountPath of a shared volume in `extraVolumeMounts`. Empty: none.
   url: ""
   # A secret whose keys become variables of the nodes, such as AWS_ACCESS_KEY_ID and AWS_ENDPOINT_URL.
   secretName: ""

@@ -14,6 +14,7 @@ from tests.support.waiting import wait_long
 def archive(tmp_path_factory):
     """The archive of a node whose disk is lost. Only its stops have uploaded the orders."""
     path = tmp_path_factory.mktemp("lost")
+    (path / "archive").mkdir()
     config = config_for(path / "node", archive=path / "archive", archive_interval=3600)
     # The name of the program would begin a second generation, whose snapshot may or may not have the first order.
     with BlockingNode(config_for(path / "node"), Shop()) as node:

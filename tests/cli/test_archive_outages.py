@@ -159,9 +159,13 @@ def test_an_upload_in_one_request_reports_an_outage_at_once(server):
 def test_a_node_warns_and_stops_while_a_part_is_repeated(server, tmp_path):
     """Neither waits for the end of the retries."""
     (address,) = free_addresses(1)
-    arguments = ["--members", address, "--data-dir", tmp_path / "node", "--archive", "s3://bucket/large"]
+    arguments = ["--members", address, "--data-dir", tmp_path / "node"]
+    with contextlib.closing(Server(arguments, tmp_path / "log")) as node:  # an empty node would wait for the store
+        node.start()
+        with BlockingClient(address, timeout=60.0) as client:
+            client.read_index()
     server.fault = lambda *_: 403  # until the state is large
-    with contextlib.closing(Server(arguments, tmp_path / "log")) as node:
+    with contextlib.closing(Server([*arguments, "--archive", "s3://bucket/large"], tmp_path / "log")) as node:
         node.start()
         with BlockingClient(address, timeout=60.0) as client:
             for number in range(20):

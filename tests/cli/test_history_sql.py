@@ -65,6 +65,7 @@ def commit(uploaded_bytes):
 
 def test_since_finds_the_pieces_in_earlier_generations(tmp_path):
     """A large transaction is itself a reason for a new generation."""
+    (tmp_path / "a").mkdir()
     config = config_for(tmp_path / "node", archive=tmp_path / "a", archive_interval=0.01, snapshot_every_bytes=100_000)
     data = encode_block(Block([Statement(INSERT, ROWS[:200])], []))
     with BlockingNode(config, sql.SqliteStateMachine()) as node:

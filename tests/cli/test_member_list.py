@@ -128,6 +128,7 @@ def test_a_backup_is_restored_with_the_same_option_on_all_nodes(pods, source):
         return len({each.parents[1] for each in pods.directory.glob("archive/*/*/snapshot")}) == histories
 
     async def play() -> None:
+        (pods.directory / "archive").mkdir()
         pods.listed, pods.options = 1, ["--archive", "archive"]
         await pods.start(1)
         async with Client(pods.names) as client:
@@ -206,6 +207,7 @@ def test_nodes_that_have_all_lost_their_volumes_wait_for_a_restore(pods):
 
 async def lose_all_volumes_beside_an_archive(pods: Pods) -> None:
     """Archive a key, and start the nodes again without their data. Return when all have logged why they wait."""
+    (pods.directory / "archive").mkdir()
     pods.options = ["--archive", "archive"]
     await pods.start(1, 2, 3)
     async with Client(pods.names) as client:
@@ -244,6 +246,7 @@ def test_empty_nodes_beside_an_archive_begin_without_data_under_another_prefix(p
     async def play() -> None:
         await lose_all_volumes_beside_an_archive(pods)
         await pods.end(1, 2, 3)
+        (pods.directory / "archive-2").mkdir()
         pods.options = ["--archive", "archive-2"]
         await pods.start(1, 2, 3)
         assert await pods.settled() == [1, 2, 3]

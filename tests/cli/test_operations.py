@@ -386,6 +386,7 @@ def test_a_new_cluster_continues_with_the_data_of_the_last_node(deployment: Depl
 
 def test_an_archive_that_is_newer_than_the_last_node_is_chosen(tmp_path: Path, certificates: Path) -> None:
     """The remaining node has missed a write. The page's rule chooses the export of the archive, which has it."""
+    (tmp_path / "archive").mkdir()
     archive = str(tmp_path / "archive")
     export_node, export_archive = blocks("backups", "Loss of a majority", "sh")
     with contextlib.closing(Deployment(tmp_path, certificates, "operations")) as deployment:

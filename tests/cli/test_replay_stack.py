@@ -78,6 +78,7 @@ def sweep(node, method):
 def swept(request, tmp_path_factory):
     """The directory of a running node and its archive, whose snapshots are older than a sweep; and the node's state."""
     path = tmp_path_factory.mktemp("swept")
+    (path / "archive").mkdir()
     with BlockingNode(config_for(path / "node", archive=path / "archive", archive_interval=0.1), Nested()) as node:
         wait_long(lambda: node.status["archive"]["index"])
         reached = sweep(node, request.param)

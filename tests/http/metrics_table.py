@@ -15,9 +15,9 @@ TABLE = re.compile(r"(?<=\n)\| metric \|.*?\n(?=\n)", re.DOTALL)
 
 def table() -> str:
     """Return the table, as a node with one member writes its metrics."""
-    with tempfile.TemporaryDirectory() as directory:
+    with tempfile.TemporaryDirectory() as directory, tempfile.TemporaryDirectory() as archive:
         config = Config(bind_addr="127.0.0.1:0", data_dir=f"{directory}/node", is_initial_leader=True)
-        config = config.replace(disk_low_water_bytes=0, archive=f"{directory}/archive")
+        config = config.replace(disk_low_water_bytes=0, archive=archive)
         with BlockingNode(config, KvStateMachine()) as node:
             node.read_index()
             families = list(metric_families(node.status, JobReport()))

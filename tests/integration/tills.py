@@ -26,7 +26,7 @@ class Tills:
         self.variables = {}
         """Further environment variables of the processes that start from now on."""
         self._starts = 0
-        directory.mkdir(exist_ok=True)
+        self.archive.mkdir(parents=True, exist_ok=True)
         shutil.copy(till.__file__, directory)
         (directory / "settings.toml").write_text(settings)
         for _ in range(size):

@@ -25,6 +25,7 @@ def export(release, source):
 @pytest.mark.timeout(300)
 def test_node_of_1_8_takes_the_snapshots_and_continues_the_archive_of_the_present_release(tmp_path, releases):  # noqa: F811
     archive, settings = tmp_path / "archive", tmp_path / "settings.toml"
+    archive.mkdir()
     settings.write_text("log_keep_entries = 0\n")
     cluster = Servers(tmp_path, extra=("--archive", archive, "--config", settings))
     with closing(cluster), BlockingClient(cluster.cluster, timeout=60) as client:

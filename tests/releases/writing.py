@@ -27,6 +27,7 @@ def create_configs(program, directory):
         shared.setdefault("rolling_deploys", False)
     if hasattr(program, "has_archive"):
         shared["archive"] = directory / "archive"
+        shared["archive"].mkdir(parents=True, exist_ok=True)
     return {
         number: {
             "node_id": number,

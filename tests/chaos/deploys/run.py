@@ -120,6 +120,7 @@ class Scenario:
 
     async def run(self) -> None:
         """Deploy, compare the nodes, lose all of them, and restore."""
+        (self._directory / "archive").mkdir(parents=True)
         hosts = await self._start("cluster", Release(), "--archive", self._archive)
         client = await self._stack.enter_async_context(Client(hosts.all_addresses, timeout=RECOVERY_SECONDS))
         outcomes = await self._deploy(hosts, client)

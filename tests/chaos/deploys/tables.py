@@ -93,6 +93,7 @@ class Scenario:
 
     async def run(self):
         """Deploy, compare the nodes, lose all of them, and restore."""
+        (self._directory / "archive").mkdir(parents=True)
         archive = ("--archive", str(self._directory / "archive"))
         hosts = await self._start("cluster", Release(), *archive, has_small_disks=may_mount(self._directory / "probe"))
         client = await self._stack.enter_async_context(Client(hosts.all_addresses, timeout=RECOVERY_SECONDS))

@@ -114,6 +114,7 @@ class Round:
         self._is_calling = True
         self._has_priced_answer = asyncio.Event()
         self.hosts = ChangingHosts(directory / "cluster", OLD, "--archive", self._archive)
+        (directory / "archive").mkdir()
         with (self.hosts.directory / "node.toml").open("a") as settings:
             print(f'\nresult_checks = "{plan.result_checks}"', file=settings)
 

@@ -1,10 +1,9 @@
-"""Empty nodes create no cluster beside an archive that has data, and wait only for a while for a store that fails."""
+"""Empty nodes create no cluster beside an archive that has data, or that they cannot read."""
 
 import pytest
 
 from octopii.node.archive import check_archive
 from octopii.replica.archiving.layout import SNAPSHOT, Generation, history_name
-from octopii.replica.cluster.archive_check import RETRY_SECONDS, WAIT_SECONDS
 from octopii.replica.disk.tasks import run_at_once
 from tests.replica.archiving.archives import MemoryStore
 from tests.replica.cluster.member_lists import LONG, A, B, C, listed_cluster, settle, waits_for
@@ -14,6 +13,8 @@ HISTORY = history_name(bytes(16), 1)
 FIRST, SECOND = (Generation(HISTORY, index, 1, 0, "code").path for index in (1, 2))
 DATA = {f"{FIRST}/{SNAPSHOT}": b""}
 REFUSAL = "the archive memory has the data of a cluster, so it creates no empty one"
+OUTAGE_SECONDS = 45.0
+"""Longer than the 40 s for which release 2.0 has waited."""
 
 
 def give_archive(nodes, store):
@@ -51,7 +52,7 @@ def is_empty(cluster):
 def failing_store(files, *, hangs):
     store = MemoryStore(files)
     if hangs:
-        store.delay = 100 * WAIT_SECONDS
+        store.delay = 100 * OUTAGE_SECONDS
     else:
         store.broken = {"list"}
     return store
@@ -127,7 +128,7 @@ def test_a_store_that_fails_for_a_while_is_asked_again(caplog):
     store = failing_store(DATA, hangs=False)
     cluster = start_with_fixed_ids(store)
     cluster.world.run(LONG)
-    assert "(cannot list)" in caplog.text
+    assert "has the data of a cluster: cannot list" in caplog.text
     store.broken.clear()
     cluster.world.run(2 * LONG)
     assert is_empty(cluster)
@@ -136,34 +137,34 @@ def test_a_store_that_fails_for_a_while_is_asked_again(caplog):
 
 def test_a_slow_store_is_awaited():
     store = MemoryStore(DATA)
-    store.delay = 2 * RETRY_SECONDS
+    store.delay = OUTAGE_SECONDS
     cluster = start_with_fixed_ids(store)
-    cluster.world.run(store.delay + LONG)
+    cluster.world.run(store.delay - 1)
+    assert "no reply yet" in waits_for(cluster.nodes[1])
+    cluster.world.run(LONG + 1)
     assert REFUSAL in waits_for(cluster.nodes[1])
 
 
-@pytest.mark.parametrize(("hangs", "seconds"), [(False, RETRY_SECONDS), (True, WAIT_SECONDS)])
-def test_a_first_start_goes_on_without_a_store_that_stays_away(hangs, seconds, caplog):
-    """It warns once."""
-    cluster = start_with_fixed_ids(failing_store({}, hangs=hangs))
-    cluster.world.run(seconds - 1)
+@pytest.mark.slow_variants
+@every_bootstrap
+def test_a_first_start_waits_until_a_failing_store_works(start, size):
+    store = failing_store({}, hangs=False)
+    cluster = start(store, size)
+    cluster.world.run(OUTAGE_SECONDS)
     assert is_empty(cluster)
-    cluster.world.run_until(cluster.is_complete, limit=LONG)
-    assert caplog.text.count("could not read the archive memory") == 1
-
-
-@pytest.mark.slow
-def test_a_result_after_the_wait_counts_while_there_is_no_cluster():
-    store = failing_store(DATA, hangs=False)
-    cluster = Cluster(1, members=2, start=False)
-    give_archive([cluster.nodes[1]], store)
-    cluster.nodes[1].start()
-    cluster.world.run(RETRY_SECONDS + 1)
+    assert all("cannot list" in waits_for(node) for node in cluster.world.nodes.values())
     store.broken.clear()
-    cluster.world.run(LONG)
-    cluster.nodes[2].start()
-    cluster.world.run(LONG)
-    assert is_empty(cluster)
+    cluster.world.run_until(lambda: not is_empty(cluster), limit=2 * LONG)
+
+
+def test_a_failure_that_comes_late_is_logged_once(caplog):
+    """The node has logged before that it has no reply yet."""
+    store = failing_store({}, hangs=False)
+    store.delay = 2 * LONG
+    cluster = start_with_fixed_ids(store)
+    cluster.world.run(4 * store.delay)
+    assert "no reply yet" in caplog.text
+    assert caplog.text.count("has the data of a cluster: cannot list") == 1
 
 
 def test_only_the_first_node_needs_the_backup():
@@ -186,7 +187,7 @@ def test_a_replaced_node_joins_whatever_its_archive_does(store, caplog):
     began = cluster.world.now
     cluster.lose_disk(cluster.by_name[A])
     assert settle(cluster) == [4, 2, 3]
-    assert cluster.world.now - began < WAIT_SECONDS
+    assert cluster.world.now - began < OUTAGE_SECONDS
     assert "archive memory" not in caplog.text
 
 
