@@ -96,6 +96,7 @@ def test_backup_and_export_of_1_8_open_despite_a_duplicate(tmp_path, is_exported
             exported = tills.replay(PRICE, "snapshot", "export", tills.directory / "node-1", backup)
             assert exported.returncode == 0, exported.stderr
             assert b"those with id 1 and 6" in exported.stderr
+            assert b"warning: the index 'once' accepts duplicates" in exported.stderr
 
     with Tills(tmp_path / "new", 1, machine=MACHINE) as tills:
         tills.serve([1], PRICE, "--restore", backup)
@@ -104,3 +105,27 @@ def test_backup_and_export_of_1_8_open_despite_a_duplicate(tmp_path, is_exported
         run(tills, "DROP INDEX IF EXISTS once")
         run(tills, "CREATE UNIQUE INDEX once ON reading ('@' || at)")
         check_indexes(tills)
+
+
+def test_restore_with_a_changed_function_says_so_and_the_status_has_the_remedy(tmp_path):
+    """At the price 100, both rows have the key 0."""
+    backup = tmp_path / "backup"
+    warning = "warning: the index 'once' accepts duplicates"
+    with Tills(tmp_path / "old", 1, machine="till:SqlTill") as tills:
+        tills.serve([1], 1)
+        run(tills, "CREATE TABLE sale (amount)")
+        run(tills, "CREATE UNIQUE INDEX once\nON sale (amount / price())")
+        run(tills, "INSERT INTO sale VALUES (1), (2)")
+        assert tills.run("snapshot", "save", backup).returncode == 0
+
+    with Tills(tmp_path / "new", 1, machine="till:SqlTill") as tills:
+        tills.serve([1], 100, "--restore", backup)
+        assert tills.servers[1].read_line("the restore warns", 60).startswith(warning)
+        tills.serve([1], 100)
+        assert warning in " ".join(tills.run("status").stdout.decode().split())
+        remedy = tills.status(1)["warnings"]["unique-index"].partition("as a script: ")[2]
+        run(tills, "DELETE FROM sale WHERE amount = 2")
+        assert tills.run("sql", f"BEGIN; {remedy}; COMMIT").returncode == 0
+        wait_for(lambda: "unique-index" in tills.status(1)["warnings"], False)
+        with pytest.raises(sql.IntegrityError):
+            run(tills, "INSERT INTO sale VALUES (2)")

@@ -25,6 +25,7 @@ ALIKE = "INSERT INTO t (id, name) VALUES (1, 'Ann'), (2, 'Bob'), (3, 'ANN')"
 SCHEMAS = {
     "expression": (TABLE, UNIQUE),
     "partial": (TABLE, "CREATE UNIQUE INDEX once ON t (name COLLATE NOCASE DESC) WHERE fold(name) != name -- note"),
+    "several lines": (TABLE, "CREATE UNIQUE INDEX once -- note\n\tON t (fold(name)||'--  x')"),
     "virtual column": (
         "CREATE TABLE t (id INTEGER PRIMARY KEY, name, folded AS (fold(name)))",
         "CREATE UNIQUE INDEX once ON t (folded)",
@@ -181,15 +182,27 @@ def test_stopped_deploy_leaves_the_earlier_state_and_no_file():
 
 @each_schema
 def test_other_restore_opens_equal_keys_and_its_remedy_works(schema, caplog):
-    member = restored(written(*schema, ALIKE))
+    warnings = {}
+    member = restored(written(*schema, ALIKE), index_warnings=warnings)
     assert is_sound(member)
+    assert re.search("rebuilt without UNIQUE: rows of 't' have equal keys", caplog.text)
     assert member.execute("DELETE FROM t WHERE id = 3").row_count == 1
-    for message in caplog.messages:
-        assert isinstance(member.execute(*message.partition("as a script: ")[2].split("; ")), Result)
+    (text,) = warnings.values()
+    for line in text.splitlines():
+        assert warnings
+        assert isinstance(member.execute(*line.partition("as a script: ")[2].split("; ")), Result)
+    assert not warnings
     assert member.execute("INSERT INTO t (id, name) VALUES (3, 'ANN')").code == apsw.SQLITE_CONSTRAINT_UNIQUE
-    caplog.clear()
-    assert is_sound(member.restored())
-    assert not caplog.text
+    assert is_sound(restored(snapshot_of(member.state_machine), index_warnings=warnings))
+    assert not warnings
+
+
+def test_warning_ends_when_another_restore_replaces_the_file():
+    warnings = {}
+    member = restored(written(TABLE, UNIQUE, ALIKE), index_warnings=warnings)
+    assert warnings
+    member.state_machine.restore(memoryview(written(TABLE, UNIQUE)))
+    assert not warnings
 
 
 def test_other_constraints_of_the_table_stay():
@@ -203,11 +216,12 @@ def test_other_constraints_stay_sound_beside_a_descending_key():
     assert is_sound(restored(written(table, ALIKE)))
 
 
-def test_index_that_is_not_unique_any_more_is_named_at_each_start_and_stops_no_deploy(caplog):
+def test_index_that_is_not_unique_any_more_is_named_at_each_start_and_stops_no_deploy():
     snapshot = snapshot_of(restored(written(TABLE, UNIQUE, ALIKE)).state_machine)
-    caplog.clear()
-    restored(snapshot, is_before_switch=True, rebuild=Rebuild.FOR_OTHER_PROGRAM)
-    assert "the index 'once' accepts duplicates" in caplog.text
+    warnings = {}
+    restored(snapshot, is_before_switch=True, rebuild=Rebuild.FOR_OTHER_PROGRAM, index_warnings=warnings)
+    (text,) = warnings.values()
+    assert "the index 'once' accepts duplicates" in text
 
 
 def test_function_that_fails_for_a_row_stops_only_a_deploy(caplog):

@@ -428,6 +428,7 @@ def _watch(node: BlockingNode, stop: _StopSignal, restore: Restore | None) -> No
             continue
         if restore is not None:
             restore.check_cluster(config, status["cluster_id"])
+            restore.check_indexes(status["warnings"])
         # A removed node may be taken back. One with another history has to be seen, and not restarted.
         stays = (config.members and status["was_removed"]) or status["has_other_history"]
         if status["refused"] is not None and not stays:

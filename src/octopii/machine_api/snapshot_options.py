@@ -76,6 +76,9 @@ class RestoreOptions:
     has_due_scripts: bool = False
     """Set by a class with tables that has left scripts for `ClassDatabase.run_due_scripts`."""
     script_runs: list[ScriptRun] = field(default_factory=list)
+    index_warnings: dict[str, str] = field(default_factory=dict)
+    """By the path of a database, the warning about its indexes that have lost UNIQUE. The replica owns this dictionary,
+    and a database keeps its own item up to date after the restore."""
 
     @property
     def may_refuse_scripts(self) -> bool:

@@ -57,6 +57,7 @@ class DatabaseFile:
         self.directory: Final = directory
         self._functions = tuple(functions)
         self._lowest_version = lowest_version
+        self._rebuild: IndexRebuild | None = None  # that of the last restore
         self.path: str = self._new_path()
         self.is_open: bool = False
         """Whether the file has been created or restored."""
@@ -128,7 +129,7 @@ class DatabaseFile:
         writer = self.writer
         failure = self.trial.commit(time)
         if writer.is_schema_stale:
-            self.reader.on_schema_change()
+            self.on_schema_change()
         if failure is not None:
             return failure
 
@@ -142,6 +143,12 @@ class DatabaseFile:
         if writer.may_have_deleted:
             self.shrink(environment)
         return None
+
+    def on_schema_change(self) -> None:
+        """Tell those who depend on the schema that a committed transaction or a script may have changed it."""
+        self.reader.on_schema_change()
+        if self._rebuild is not None:
+            self._rebuild.on_schema_change()
 
     def find_upload(self, turn: int | None, seed: int, size: int) -> UploadFile | None:
         """Return the upload if it is that of this transaction, and has just this size."""
@@ -219,10 +226,13 @@ class DatabaseFile:
         self.trial = trial
         self.writer = trial.database
         self.upload = upload
+        self._rebuild = rebuild
         return rebuild
 
     def retire(self) -> None:
         """Close the connections. The file is deleted when the last read on another thread has ended."""
+        if self._rebuild is not None:
+            self._rebuild.end_warning()
         if self.is_open:
             self.reader.retire()
             del self.reader

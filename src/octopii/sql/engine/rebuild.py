@@ -8,7 +8,8 @@ because it has rebuilt those of any other when it restored its file. A rebuild c
 keeps the order of the schema. So members agree, whichever snapshot each of them has loaded.
 
 Rows that were different may get equal keys. A deploy stops then. Any other restore has to open the data, and must not
-leave a stale index, so it rebuilds the index without UNIQUE (`uniqueness.py`). Every later restore warns of that.
+leave a stale index, so it rebuilds the index without UNIQUE (`uniqueness.py`). The schema keeps a mark of that, so
+every member that loads the file finds it, and has a warning in its status until the index is replaced or dropped.
 """
 
 import threading
@@ -21,7 +22,7 @@ import apsw
 from octopii.base.log_text import get_logger, one_line
 from octopii.environment import Environment
 from octopii.environment.scripts import RunningScript
-from octopii.machine_api.snapshot_options import RESTORE, Rebuild
+from octopii.machine_api.snapshot_options import RESTORE, RESTORED_PART, Rebuild
 from octopii.sql.engine import uniqueness
 from octopii.sql.engine.calls import Functions, calls_any, define_for_indexes
 from octopii.sql.engine.database import STEPS_PER_CHECK
@@ -54,7 +55,7 @@ _ROW_OF_NAME: Final = "SELECT rowid FROM sqlite_schema WHERE type = 'index' AND 
 
 
 class IndexRebuild:
-    """That of one restore: `run`, and then `finish`. Both raise `OSError` for a fault of this host."""
+    """That of one restore: `run`, and then `finish`. The methods raise `OSError` for a fault of this host."""
 
     def __init__(self, path: str, functions: Functions, environment: Environment) -> None:
         self._path = path
@@ -62,6 +63,7 @@ class IndexRebuild:
         self._own_names = {each.name.lower() for each in functions}  # no deploy of the user changes Octopii's
         self._environment = environment
         self._options = RESTORE.get_for_any_clock()
+        self._place = RESTORED_PART.get()
         self.failures: dict[str, str] = {}
         """By the name of an index, why it could not be rebuilt as it was defined."""
 
@@ -103,10 +105,28 @@ class IndexRebuild:
                 "deploy again"
             )
 
+        suspended = self._update_warning()
+        for name, reason in self.failures.items():
+            _warn_of_failure(name, reason, is_suspended=name in suspended)
+
+    def on_schema_change(self) -> None:
+        """A committed transaction or a script may have repaired an index. Only a restore can suspend one."""
+        if self._path in self._options.index_warnings:
+            self._update_warning()
+
+    def end_warning(self) -> None:
+        """Withdraw the warning about this file."""
+        self._options.index_warnings.pop(self._path, None)
+
+    def _update_warning(self) -> dict[str, str]:
+        """Tell the replica which indexes lack UNIQUE, and return their earlier definitions by name."""
         with self._connect() as connection:
             suspended = uniqueness.list_suspended(connection)
-        for name in {**self.failures, **suspended}:
-            _warn_of_failure(name, self.failures.get(name), suspended.get(name))
+        self.end_warning()
+        if suspended:
+            texts = [_describe_suspended(name, definition, self._place) for name, definition in suspended.items()]
+            self._options.index_warnings[self._path] = "\n".join(texts)
+        return suspended
 
     def _rebuild(self, connection: apsw.Connection, row: object) -> None:
         name = connection.execute(_NAME_OF_ROW, (row,)).get  # it changes if another index of its table has failed
@@ -158,19 +178,20 @@ def _warn_of_kept(name: str) -> None:
     )
 
 
-def _warn_of_failure(name: str, reason: str | None, unique_definition: str | None) -> None:
-    """`reason` is None if an earlier restore has failed, and `unique_definition` if the index is as it was."""
-    if unique_definition is None:
-        logger.warning(
-            "the index %r cannot be rebuilt, and may not match its table: %s. Drop it before any other write",
-            name,
-            one_line(str(reason)),
-        )
-        return
-    logger.warning(
-        "the index %r accepts duplicates, because it could not be rebuilt as a unique one%s. Correct the rows, and "
-        "then run this, or deploy it as a script: %s",
-        name,
-        "" if reason is None else f": {one_line(reason)}",
-        one_line(f"DROP INDEX IF EXISTS {quote(name)}; {unique_definition}"),
+def _warn_of_failure(name: str, reason: str, *, is_suspended: bool) -> None:
+    """The reason quotes rows, so it belongs in the log output, and not in a status."""
+    if is_suspended:
+        text = "the index %r has been rebuilt without UNIQUE: %s. Correct the rows, and create it again"
+    else:
+        text = "the index %r cannot be rebuilt, and may not match its table: %s. Drop it before any other write"
+    logger.warning(text, name, one_line(reason))
+
+
+def _describe_suspended(name: str, unique_definition: str, place: str) -> str:
+    part = f" of the part {place.removesuffix(':')!r}" if place else ""
+    # Without a transaction, a duplicate that remains would leave no index at all, and so no warning.
+    return one_line(
+        f"the index {name!r}{part} accepts duplicates: it could not be rebuilt as a unique one. Correct the rows, and "
+        f"then run this in one transaction, or deploy it as a script: DROP INDEX IF EXISTS {quote(name)}; "
+        f"{unique_definition}"
     )

@@ -45,10 +45,20 @@ def put_back(connection: apsw.Connection, name: str) -> None:
 
 
 def list_suspended(connection: apsw.Connection) -> dict[str, str]:
-    """Return the earlier definition of each such index, by its name."""
+    """Return the earlier definition of each such index on one line, by its name."""
     query = "SELECT name, sql FROM sqlite_schema WHERE type = 'index' AND instr(sql, ?) = 1"
     rows: Any = connection.execute(query, (_SUSPENDED,))
-    return {name: _UNIQUE + definition.removeprefix(_SUSPENDED) for name, definition in rows}
+    return {name: _UNIQUE + _join_lines(definition.removeprefix(_SUSPENDED)) for name, definition in rows}
+
+
+def _join_lines(sql: str) -> str:
+    """Replace white space and comments by single spaces, so that an operator can copy the text from a message."""
+    text = ""
+    end = 0
+    for match in token_matches(sql):
+        text += match[0] if match.start() == end else f" {match[0]}"
+        end = match.end()
+    return text
 
 
 def _edit_schema(connection: apsw.Connection, *statements: tuple[str, Any]) -> None:

@@ -70,8 +70,8 @@ class AppliedScripts:
         file.trial.end()
         self._use_added(file, AddedColumns({}, {}))
         file.writer.fix_schema("")
-        file.reader.on_schema_change()
         self._run(file, clock, len(self._schema), _rules_of_new_scripts(clock).moment)
+        file.on_schema_change()
         file.writer.fix_schema(self._owner)
 
     def _check_defects(self, file: DatabaseFile, clock: Clock, *, may_refuse: bool) -> None:
