@@ -25,7 +25,7 @@ from octopii.environment.query_run import QueryRun
 from octopii.environment.scripts import ScriptWatch
 from octopii.version import CLUSTER_VERSION
 
-__all__ = ["APPLYING", "MAX_WAKEUP_SECONDS", "SLOW_STATEMENTS", "Environment", "ReplicatedLocks"]
+__all__ = ["MAX_WAKEUP_SECONDS", "SLOW_STATEMENTS", "Environment", "ReplicatedLocks"]
 
 MAX_WAKEUP_SECONDS = 1e9
 """About 32 years. A wake-up that is further away is most likely a date, which counts from 1970."""
@@ -101,14 +101,6 @@ class Environment:
                 "next_wakeup() returned a time that is decades away, so compact() will run late: "
                 "return a time of clock.monotonic(), not of clock.now()"
             )
-
-
-class _Applying(threading.local):  # a context variable would slow down every typed command
-    environment: Environment | None = None
-
-
-APPLYING: Final = _Applying()
-"""Has the environment of the replica that is applying entries on this thread, for the clocks that do not carry it."""
 
 
 class _SlowStatements(threading.local):

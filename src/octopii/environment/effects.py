@@ -45,7 +45,8 @@ class CommandEffects:
     transactions: list[tuple[object, bytes]] | None = None
     """At the same time: pairs of a database and the encoded statements that a typed command has committed to it."""
     lock_reads: int = 0
-    """How often `locks_of` has returned the locks. Only the log can repeat a command that has used them."""
+    """How often `locks_of` has returned the locks, or a part without a clock has read the replica's. Only the log can
+    repeat such a command."""
     replay_advice: str = ""
     """What to try first if the commands so far have not had the acknowledged effect; empty if nothing special."""
 
