@@ -30,6 +30,7 @@ def connect(cluster):
     """Creates locking connections to a database with the empty table `t`. Afterwards, nobody waits for the turn."""
     with closing(sql.connect(cluster.client, autocommit=True)) as db:
         db.executescript("DROP TABLE IF EXISTS u; DROP TABLE IF EXISTS t; CREATE TABLE t (id INTEGER PRIMARY KEY, n)")
+        db.execute("DELETE FROM t")  # the client's first write also asks whether the tables are those of a class
     yield partial(sql.connect, cluster.client, transactions="locking")
     wait_until(lambda: not queue(cluster))
 

@@ -22,6 +22,7 @@ What it refuses:
     options              an option of `connect` that does not exist
     threads              a thread that enters the transaction of another one
     foreign_keys         a statement that would leave orphans or delete rows, although nobody has chosen that
+    key_actions          which ON DELETE or ON UPDATE action a statement could start
     built_ins            a program's own version of a built-in function
 
 What it makes of a statement and its reply:

@@ -79,7 +79,7 @@ class BatchSender:
                     raise
                 self.record = replace(self.record, pending=None)
                 if count == 1:
-                    error.args = (f"{error}{_remedy(error)}",)
+                    error.args = (_with_remedy(error),)
                     raise error_at(self._rows.place(self._cursor.next_line), error)  # noqa: B904  (it keeps the cause)
                 pace.on_refused(count)
                 continue
@@ -131,10 +131,13 @@ class BatchSender:
         return key_of(self.record.run, self.record.attempt)
 
 
-def _remedy(error: sqlite3.Error) -> str:
-    if error.sqlite_errorcode == apsw.SQLITE_CONSTRAINT_FOREIGNKEY:
-        return "; import its parent first, or run PRAGMA foreign_keys=OFF before .import if the parent comes later"
-    return "; correct or remove that row" if isinstance(error, sqlite3.IntegrityError) else ""
+def _with_remedy(error: sqlite3.Error) -> str:
+    if error.sqlite_errorcode == apsw.SQLITE_CONSTRAINT_FOREIGNKEY:  # its own advice is for programs
+        return (
+            "FOREIGN KEY constraint failed; import its parent first, or run PRAGMA foreign_keys=OFF before .import if "
+            "the parent comes later"
+        )
+    return f"{error}; correct or remove that row" if isinstance(error, sqlite3.IntegrityError) else str(error)
 
 
 def _is_refused(error: sqlite3.Error) -> bool:

@@ -68,8 +68,7 @@ def run_import(client: BlockingClient, db: Connection, part: str | None, argumen
             start = finder.find() if rows.count else None
             if source.counter:  # first, so that no other writer takes the number of a row that is still to come
                 table.raise_counter(db, source.counter)
-            with _keys_of_class(db):
-                count = 0 if start is None else _load(db, records, table, rows, start)
+            count = 0 if start is None else _load(db, records, table, rows, start)
         except Conflict:
             raise sqlite3.OperationalError(_OTHER_RUN) from None
     below = f", below the header in line {source.header_line}" if source.header_line > 1 else ""
@@ -126,12 +125,6 @@ def _new_record(part: str | None, path: str, chosen_line: int | None, rows: Chec
     return Record(
         part=part, path=printable, first_row=cursor.position.digest, chosen_line=chosen_line, skipped=0, done=Position()
     )
-
-
-def _keys_of_class(db: Connection) -> contextlib.AbstractContextManager[None]:
-    """Enforce the foreign keys of a class, whose commands rely on them, unless the user has chosen otherwise."""
-    is_class = db.execute("SELECT 1 FROM sqlite_schema WHERE name = 'octopii_schema'").fetchall()
-    return db._runner.foreign_keys_unless_chosen() if is_class else contextlib.nullcontext()
 
 
 def _count(db: Connection, table: Table, limit: int) -> int:
