@@ -76,21 +76,18 @@ def delete() -> None:
         client.kv.delete("orders")
 
 @task(name="clean")
-def clean(on_thread: bool) -> None:
-    if on_thread:
-        ThreadPoolExecutor().submit(delete).result()
-    else:
-        shared.kv.delete("orders")
+def clean(is_shared: bool) -> None:
+    ThreadPoolExecutor().submit(lambda: shared.kv.delete("orders") if is_shared else delete()).result()
 """
 
 
 @pytest.mark.integration
 @pytest.mark.parametrize("pool", ["--concurrency=1", "--processes=1"])
-def test_neither_a_job_nor_its_thread_calls_the_cluster_of_the_variable(tmp_path, monkeypatch, octopii_cluster, pool):
+def test_no_thread_of_a_job_calls_the_cluster_of_the_variable(tmp_path, monkeypatch, octopii_cluster, pool):
     """The module may still call that cluster while it is imported."""
 
     @task(name="clean")
-    def clean(on_thread: bool) -> None: ...
+    def clean(is_shared: bool) -> None: ...
 
     staging, production = octopii_cluster(None, nodes=1), octopii_cluster(None, nodes=1)
     production.client.kv.put("orders", "many")
@@ -99,9 +96,9 @@ def test_neither_a_job_nor_its_thread_calls_the_cluster_of_the_variable(tmp_path
     arguments = ["cleaner", "--cluster", staging.addresses[1], pool]
     with contextlib.closing(WorkerProcess(arguments, tmp_path / "log", cwd=tmp_path)) as worker:
         worker.start()
-        for on_thread in (True, False):
+        for is_shared in (True, False):
             with pytest.raises(JobFailed, match="ConfigError: a job's client without addresses"):
-                staging.client.enqueue(clean, on_thread).result(TIMEOUT_SECONDS)
+                staging.client.enqueue(clean, is_shared).result(TIMEOUT_SECONDS)
     assert set(production.client.kv.get_prefix("")) == {"imported", "orders"}
 
 

@@ -8,9 +8,21 @@ import msgspec
 import pytest
 
 from octopii import BlockingWorker, JobFailed, ResultNotKept, StoreFull, sql, task
-from octopii.jobs.messages import CancelJob, Claim, ClaimedJob, EnqueueMany, EnqueueOptions, Outcome, RetryJob
+from octopii.jobs.messages import (
+    AddWorker,
+    CancelJob,
+    Claim,
+    ClaimedJob,
+    DeclaredTask,
+    EnqueueMany,
+    EnqueueOptions,
+    Outcome,
+    RetryJob,
+)
 from octopii.jobs.table import NO_ARGUMENTS
+from octopii.store.messages import FIRST_CLIENT_LEASE, encode
 from octopii.version import JOB_NUMBERING_VERSION
+from octopii.wire import entries
 from octopii.worker import newer_jobs
 from octopii.worker.newer_jobs import NewerJobs
 from tests.jobs.enqueuing import Raw, Replica
@@ -170,9 +182,12 @@ def test_a_job_without_a_numbering_is_claimed_with_the_fields_of_release_2_0():
 
 
 class Settling(Raw):
+    def __init__(self, actions=OLD):
+        self.actions = actions
+
     def apply(self, command: bytes) -> bytes:
         for name in command.decode().split():
-            taking(OLD).enqueue(OLD[name])
+            taking(self.actions).enqueue(self.actions[name])
         return b""
 
 
@@ -184,6 +199,22 @@ def test_a_job_of_a_command_has_its_numbering():
     replica = Replica(Settling())
     replica.call(b"CHARGE")
     assert stored_jobs(replica)[0].numbering == taking(OLD)._message((OLD.CHARGE,), {}).numbering != b""
+
+
+@pytest.mark.parametrize("has_waited", [False, True])
+def test_a_replay_with_an_appended_member_has_the_same_digest(has_waited):
+    def digest_after_a_claim(actions):
+        replica, lease = Replica(Settling(actions)), FIRST_CLIENT_LEASE + 1
+        replica.call(b"CHARGE")
+        replica.call(encode(AddWorker(lease, 15.0, "worker", [DeclaredTask("settle", "default")])), entries.StoreBatch)
+        if has_waited:
+            replica.run(entries.RunClaims([entries.WaitingClaim(lease, 1, 1)]))
+        else:
+            replica.call(encode(Claim(lease, 1, [], [], 1)), entries.StoreBatch)
+        assert stored_jobs(replica)[0].state == "running"
+        return replica.applier.state.results_digest
+
+    assert digest_after_a_claim(OLD) == digest_after_a_claim(enum.Enum("Action", "REFUND CHARGE CANCEL"))
 
 
 def test_the_jobs_of_a_command_need_no_room_for_numberings_under_an_earlier_cluster_version():

@@ -156,8 +156,8 @@ def test_only_a_coroutine_that_has_begun_uses_an_attempt(octopii_cluster, monkey
         await asyncio.Event().wait()
 
     async def main():
-        def start_and_stop(attempt, run_on_thread):
-            start(attempt, run_on_thread)
+        def start_and_stop(attempt, *arguments):
+            start(attempt, *arguments)
             worker.stop()
             if not begins:
                 attempt.stop("its worker stops")

@@ -6,7 +6,7 @@ import pytest
 from octopii.sql.client.key_actions import DESCRIBE_ACTIONS, KeyActions
 
 SCHEMA = """
-CREATE TABLE Parent (id INTEGER PRIMARY KEY, code UNIQUE, note);
+CREATE TABLE Parent (id INTEGER PRIMARY KEY, code UNIQUE, note NOT NULL ON CONFLICT REPLACE DEFAULT '');
 CREATE TABLE by_id (parent REFERENCES parent ON DELETE CASCADE ON UPDATE CASCADE);
 CREATE TABLE by_code (code REFERENCES parent (Code) ON UPDATE SET NULL);
 CREATE TABLE tag (id INTEGER PRIMARY KEY, name UNIQUE ON CONFLICT REPLACE);
@@ -36,6 +36,7 @@ CHILDREN = (
 
 WITH_ACTION = [
     "DELETE FROM main.parent WHERE id = 1",
+    "DELETE FROM \vparent",
     "REPLACE INTO parent VALUES (1, 'a', '')",
     "insert or replace into \"PARENT\" values (1, 'a', '')",
     "WITH new AS (SELECT 1, 'a', '') REPLACE INTO parent SELECT * FROM new",

@@ -80,10 +80,11 @@ def test_the_error_names_both_clusters(staging, production, is_embedded):
 
 
 @pytest.mark.slow
-def test_a_connected_client_refuses_only_the_calls_of_jobs(staging, production):
-    """Its many queries have opened the spare connection."""
+@pytest.mark.parametrize("earlier_queries", [0, 100])
+def test_a_shared_client_refuses_only_the_calls_of_jobs(staging, production, earlier_queries):
+    """Many queries open the spare connection."""
     with BlockingClient() as shared:
-        for _ in range(100):
+        for _ in range(earlier_queries):
             shared.kv.get("orders")
 
         def read():

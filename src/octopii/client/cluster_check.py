@@ -24,18 +24,20 @@ class ClusterCheck:
     def before_connecting(self) -> None:
         """Handle the client's first call."""
         self._found = b""
-        self._expected = self._expected or self.of_process
 
     def before_call(self) -> None:
         """Raise `ConfigError` if a job makes the call, and the client has found another cluster than its worker's."""
         job = CURRENT_JOB.get(None)
-        if job is None or job._cluster is None:
+        cluster = self.of_process if job is None else job._cluster
+        if cluster is None:
+            if self._found:  # the program around an embedded worker may use the client, although a job may not
+                self._expected = None
             return
         # Before the first handshake, it is left to `on_handshake` to fail the call. That may happen on another thread
         # at any time, so this expectation has to be set before the id is read again.
         if not self._found:
-            self._expected = job._cluster
-        if error := self._compare(job._cluster):
+            self._expected = cluster
+        if error := self._compare(cluster):
             raise error
 
     def on_handshake(self, cluster_id: bytes) -> ConfigError | None:

@@ -25,7 +25,7 @@ from octopii.environment.query_run import QueryRun
 from octopii.environment.scripts import ScriptWatch
 from octopii.version import CLUSTER_VERSION
 
-__all__ = ["MAX_WAKEUP_SECONDS", "SLOW_STATEMENTS", "Environment", "ReplicatedLocks"]
+__all__ = ["MAX_WAKEUP_SECONDS", "RUNNING", "SLOW_STATEMENTS", "Environment", "ReplicatedLocks"]
 
 MAX_WAKEUP_SECONDS = 1e9
 """About 32 years. A wake-up that is further away is most likely a date, which counts from 1970."""
@@ -101,6 +101,14 @@ class Environment:
                 "next_wakeup() returned a time that is decades away, so compact() will run late: "
                 "return a time of clock.monotonic(), not of clock.now()"
             )
+
+
+class _Running(threading.local):  # a context variable would slow down every typed command
+    clock: Any = None
+
+
+RUNNING: Final = _Running()
+"""Has the `Clock` of the replica that is running commands or queries on this thread."""
 
 
 class _SlowStatements(threading.local):

@@ -8,6 +8,7 @@ A state machine adds to `environment.effects`, and the replica takes from there.
     hashes of rows          sql/                        `CommandRunner._record`, which compares them like a result
     commits of SQL          sql/                        the tape of a pre-copy
     a look at the locks     `locks_of`                  that tape, and also `IncrementalStateMachine`
+    a followed clock        `Clock`                     `IncrementalStateMachine`
     advice for a replay     sql/                        `EntryRunner`, for the message of a halt
     jobs                    `Task.enqueue`              `CommandRunner._commit_jobs`; without a replica, `jobs` below
 
@@ -45,8 +46,9 @@ class CommandEffects:
     transactions: list[tuple[object, bytes]] | None = None
     """At the same time: pairs of a database and the encoded statements that a typed command has committed to it."""
     lock_reads: int = 0
-    """How often `locks_of` has returned the locks, or a part without a clock has read the replica's. Only the log can
-    repeat such a command."""
+    """How often `locks_of` has returned the locks. Only the log can repeat a command that has used them."""
+    followed_clock_reads: int = 0
+    """How often a part without the replica's clock has read it. Only the log can repeat such a command, too."""
     replay_advice: str = ""
     """What to try first if the commands so far have not had the acknowledged effect; empty if nothing special."""
 

@@ -34,6 +34,14 @@ MAX_CLAIMED_BYTES = 4 * MAX_PAYLOAD_BYTES
 VERSION_2_FIELDS = 7
 """Fields of a `ClaimedJob` under cluster version 2. A replay has to give the same digest of results."""
 
+COMPARED_FIELDS = 12
+"""Fields of a `ClaimedJob` that the digest of results covers under later versions: all but `numbering`."""
+
+
+def without_numberings(claimed: Any) -> Claimed:
+    """Return the result of a claim as members compare it."""
+    return Claimed([job[:COMPARED_FIELDS] for job in claimed.jobs], claimed.more, claimed.refused, claimed.revoked)
+
 
 class Attempts:
     """See the module's docstring. It has no state of its own."""
@@ -199,7 +207,10 @@ class Attempts:
             job.id, job.task, job.arguments, job.attempts, job.failures, job.enqueued_at, job.scheduled_at,
             self._states.has_controls, job.postponements, job.crashes, earlier, job.headers,
         )  # fmt: skip
-        return (*fields, job.numbering) if job.options and job.numbering else fields
+        if job.options is None or not job.options.numbering:
+            return fields
+        self._states.has_claimed_numbering = True
+        return *fields, job.options.numbering
 
     # --- outcomes -----------------------------------------------------------------------------------------------------
 

@@ -38,6 +38,8 @@ class JobStates:
         """Whether `JOB_ORDER_VERSION` is active. A running job then has the `at` with which it was queued."""
         self.keeps_numberings: bool = False
         """Whether `JOB_NUMBERING_VERSION` is active. Until then, a job has none, as on a member of release 2.0."""
+        self.has_claimed_numbering: bool = False
+        """Whether the result of the running claim has a numbering. `BuiltInState` resets it."""
         self.changed_tasks: Final[dict[str, TaskJobs]] = {}
         """The tasks with limits or a pause that may have got, or lost, a job that can start."""
         for task in index.tasks.values():

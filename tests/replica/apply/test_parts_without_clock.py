@@ -7,6 +7,7 @@ import pytest
 
 from octopii import Replicated, StateMachine, command, query
 from octopii.machines import IncrementalStateMachine
+from octopii.replica.apply.work import WakeupWork
 from octopii.state_machine import SnapshotChunks
 from octopii.version import FOLLOWED_CLOCK_VERSION
 from octopii.wire import entries
@@ -41,6 +42,15 @@ def test_a_part_reads_what_the_state_machine_around_it_reads(read):
 @pytest.mark.parametrize("read", READS.values(), ids=READS)
 def test_a_part_keeps_its_own_clock_under_an_earlier_cluster_version(read):
     assert read_in_compaction(read, Raw(), FOLLOWED_CLOCK_VERSION - 1)[0] == read(Raw())
+
+
+def test_the_wakeup_of_a_part_counts_from_the_time_of_the_cluster():
+    outer, part, found = Raw(), Raw(), []
+    outer.next_wakeup = lambda: found.append(part.clock.monotonic())
+    replica = Replica(outer)
+    replica.applier.state.driver.enter_entry(2, 1, time=1e9, monotonic=7.0)
+    replica.applier.run(WakeupWork())
+    assert found == [7.0]
 
 
 def test_a_part_keeps_a_clock_that_its_owner_has_set():

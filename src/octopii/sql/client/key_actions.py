@@ -5,7 +5,7 @@ statement could do counts.
 """
 
 from collections.abc import Iterator, Sequence
-from itertools import groupby, pairwise
+from itertools import groupby
 from typing import Final, NamedTuple
 
 from octopii.sql.messages import Row
@@ -60,7 +60,7 @@ class KeyActions:
                 self._triggers.append((table.lower(), text))
             elif kind != "table":
                 self._actions.append(Action(kind, table.lower(), text, column.lower()))
-            elif ("conflict", "replace") in pairwise(_words(text)):
+            elif _replaces_rows(_words(text)):
                 self._replacing.add(table.lower())
 
     def find(self, sql: str) -> Action | None:
@@ -90,8 +90,15 @@ def _starts(write: _Write, action: Action) -> bool:
     return not action.column or not write.columns.isdisjoint({action.column, *_ANY_COLUMN})
 
 
+def _replaces_rows(table: list[str]) -> bool:
+    """Whether a constraint of a table has ON CONFLICT REPLACE. For NOT NULL, that only puts in the default."""
+    return any(
+        table[at + 1 : at + 4] == ["on", "conflict", "replace"] for at, word in enumerate(table) if word != "null"
+    )
+
+
 def _words(sql: str) -> list[str]:
-    return [token.lower() for token in tokens(sql)]
+    return [token.lower() for token in tokens(sql.replace("\v", " "))]  # SQLite may skip a vertical tab
 
 
 def _find_writes(script: list[str], *, replaces: bool = False) -> Iterator[_Write]:
