@@ -65,29 +65,34 @@ def test_a_task_uses_the_address_and_the_files_of_its_worker(tmp_path, monkeypat
 
 
 ON_A_THREAD = """
-from concurrent.futures import ThreadPoolExecutor
+import multiprocessing
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from octopii import BlockingClient, task
 
 shared = BlockingClient()
-shared.kv.put("imported", "yes")
+if multiprocessing.current_process().name == "MainProcess":
+    shared.kv.put("imported", "yes")
 
 def delete() -> None:
     with BlockingClient() as client:
         client.kv.delete("orders")
 
 @task(name="clean")
-def clean(is_shared: bool) -> None:
-    ThreadPoolExecutor().submit(lambda: shared.kv.delete("orders") if is_shared else delete()).result()
+def clean(way: str) -> None:
+    if way == "process":
+        ProcessPoolExecutor(1, multiprocessing.get_context("spawn")).submit(delete).result()
+    else:
+        ThreadPoolExecutor().submit(lambda: shared.kv.delete("orders") if way == "shared" else delete()).result()
 """
 
 
 @pytest.mark.integration
 @pytest.mark.parametrize("pool", ["--concurrency=1", "--processes=1"])
-def test_no_thread_of_a_job_calls_the_cluster_of_the_variable(tmp_path, monkeypatch, octopii_cluster, pool):
+def test_no_thread_or_process_of_a_job_calls_the_cluster_of_the_variable(tmp_path, monkeypatch, octopii_cluster, pool):
     """The module may still call that cluster while it is imported."""
 
     @task(name="clean")
-    def clean(is_shared: bool) -> None: ...
+    def clean(way: str) -> None: ...
 
     staging, production = octopii_cluster(None, nodes=1), octopii_cluster(None, nodes=1)
     production.client.kv.put("orders", "many")
@@ -96,9 +101,9 @@ def test_no_thread_of_a_job_calls_the_cluster_of_the_variable(tmp_path, monkeypa
     arguments = ["cleaner", "--cluster", staging.addresses[1], pool]
     with contextlib.closing(WorkerProcess(arguments, tmp_path / "log", cwd=tmp_path)) as worker:
         worker.start()
-        for is_shared in (True, False):
+        for way in ("own", "shared", "process"):
             with pytest.raises(JobFailed, match="ConfigError: a job's client without addresses"):
-                staging.client.enqueue(clean, is_shared).result(TIMEOUT_SECONDS)
+                staging.client.enqueue(clean, way).result(TIMEOUT_SECONDS)
     assert set(production.client.kv.get_prefix("")) == {"imported", "orders"}
 
 

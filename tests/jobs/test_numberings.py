@@ -68,14 +68,16 @@ def array_struct(name, fields):
 @pytest.mark.parametrize("members", ["CANCEL REFUND CHARGE", "CHARGE REFUND", "CHARGE"])
 def test_a_renumbered_member_postpones_the_job(kind, members):
     old = kind("Action", "REFUND CHARGE")
-    assert "but another one in the job" in reason_to_wait(old, kind("Action", members), old.REFUND)
+    assert "but another one for the code that has written the job" in reason_to_wait(
+        old, kind("Action", members), old.REFUND
+    )
 
 
 @pytest.mark.parametrize("define", [namedtuple, array_struct])
 def test_a_reordered_field_postpones_the_job(define):
     old = define("Transfer", "source target")
     reason = reason_to_wait(old, define("Transfer", "target source"), old("ann", "shop"))
-    assert reason == "Transfer.target has the position 0, but another one in the job"
+    assert reason == "Transfer.target has the position 0, but another one for the code that has written the job"
 
 
 def test_a_renumbered_member_is_found_inside_records_and_containers():
@@ -125,6 +127,21 @@ def test_a_unique_job_is_merged_with_one_from_before_a_member_was_appended():
     appended, table = enum.Enum("Action", "REFUND CHARGE CANCEL"), Table()
     first, second = (taking(each).options(unique=True)._message((each.CHARGE,), {}) for each in (OLD, appended))
     assert table.apply(first) == table.apply(second)
+
+
+def test_a_unique_job_is_not_merged_with_one_whose_number_meant_another_member():
+    table = Table()
+    refund, cancel = (taking(each).options(unique=True)._message((each(1),), {}) for each in (OLD, INSERTED))
+    first, second, third = map(table.apply, (refund, cancel, cancel))
+    assert first != second == third
+    assert [job.numbering for job in table.claim(table.join("settle"), 9).jobs] == [refund.numbering, cancel.numbering]
+
+
+def test_a_unique_job_that_is_not_merged_needs_room():
+    table, unique = Table(jobs=1), EnqueueOptions(is_unique=True)
+    table.enqueue(options=unique, numbering=b"corrupt")
+    with pytest.raises(StoreFull):
+        table.enqueue(options=unique, numbering=b"other")
 
 
 def test_a_job_keeps_its_numbering_when_it_is_retried_by_hand():

@@ -98,7 +98,7 @@ def test_a_file_that_is_named_like_a_history_does_not_delay_a_first_start(tmp_pa
 
 # --- a directory that is not mounted ----------------------------------------------------------------------------------
 
-MISSING = "its directory is missing; mount it, or create it for a new cluster"
+MISSING = "its directory is missing (mount it, or create it for a new cluster"
 
 
 def wait_for_warning(node, key, text):
@@ -149,7 +149,7 @@ def test_a_member_serves_without_the_directory_and_continues_its_archive_later(t
 
 def test_a_snapshot_does_not_create_the_directory(tmp_path):
     """The volume may go away between the leader's survey and its upload."""
-    with pytest.raises(OSError, match=MISSING):
+    with pytest.raises(OSError, match=re.escape(MISSING)):
         DirectoryStore(str(tmp_path / "archive"), None).write("history/generation/snapshot", [b"x"], 1)
     assert not (tmp_path / "archive").exists()
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import json
 
 import pytest
 
@@ -102,6 +103,12 @@ def test_a_job_calls_another_cluster_whose_addresses_it_passes(staging, producti
             client.kv.delete("orders")
 
     run_job(staging.client, work)
+    assert production.client.kv.get("orders") is None
+
+
+def test_a_program_that_a_job_starts_with_another_variable_may_call_that_cluster(production, monkeypatch):
+    monkeypatch.setenv("OCTOPII_JOB_CLUSTER", json.dumps([{"id": "aWQ=", "address": "staging:1"}, "other:1"]))
+    delete()
     assert production.client.kv.get("orders") is None
 
 

@@ -4,10 +4,18 @@ A client without addresses follows OCTOPII_CLUSTER, which may name production wh
 Addresses cannot tell that, because one cluster has many spellings. So the client compares the ids of the two clusters.
 """
 
-from typing import ClassVar
+import os
+from typing import ClassVar, Final
+
+import msgspec
 
 from octopii.errors import ConfigError
 from octopii.jobs.tasks import CURRENT_JOB, WorkerCluster
+
+_INHERITED: Final = "OCTOPII_JOB_CLUSTER"
+"""The variable in which the processes that a job starts find its cluster, and the value that OCTOPII_CLUSTER had."""
+
+_decode_inherited: Final = msgspec.json.Decoder(tuple[WorkerCluster, str | None]).decode
 
 
 class ClusterCheck:
@@ -20,6 +28,18 @@ class ClusterCheck:
         self._address = address
         self._expected: WorkerCluster | None = None
         self._found = b""
+        self._inherited: WorkerCluster | None = None
+        if text := os.environ.get(_INHERITED):
+            cluster, addresses = _decode_inherited(text)
+            if addresses == os.environ.get("OCTOPII_CLUSTER"):  # otherwise the job has chosen these addresses
+                self._inherited = cluster
+
+    @classmethod
+    def claim_process(cls, cluster: WorkerCluster) -> None:
+        """Let all further calls of this process, and of those that it starts, count as calls of a job."""
+        if cluster != cls.of_process:
+            cls.of_process = cluster
+            os.environ[_INHERITED] = msgspec.json.encode((cluster, os.environ.get("OCTOPII_CLUSTER"))).decode()
 
     def before_connecting(self) -> None:
         """Handle the client's first call."""
@@ -28,7 +48,7 @@ class ClusterCheck:
     def before_call(self) -> None:
         """Raise `ConfigError` if a job makes the call, and the client has found another cluster than its worker's."""
         job = CURRENT_JOB.get(None)
-        cluster = self.of_process if job is None else job._cluster
+        cluster = (self.of_process or self._inherited) if job is None else job._cluster
         if cluster is None:
             if self._found:  # the program around an embedded worker may use the client, although a job may not
                 self._expected = None

@@ -36,6 +36,7 @@ from octopii.jobs.rates import RateWindow
 from octopii.jobs.schedules import Schedules
 from octopii.jobs.states import KEEP_CANCELLED_SECONDS, JobStates
 from octopii.jobs.task_jobs import TaskRecord
+from octopii.jobs.tasks import numberings_disagree
 from octopii.jobs.workers import WorkerRecord, Workers
 from octopii.version import JOB_CONTROLS_VERSION
 
@@ -140,36 +141,37 @@ class JobTable:
         tasks: Collection[str] = (),
         *,
         reuse_error: type[CommandError] = CommandError,
-    ) -> None:
+    ) -> int:
         """Raise `CommandError` unless a job can be added after this many others, which bring these new tasks.
+
+        Returns the bytes that the job counts under the active cluster version.
 
         A user's command that enqueues may catch the error, so the type that it sees must not differ between releases.
         """
         index, limits, task = self.index, self._limits, self.index.tasks.get(new.task)
+        size = new.size_bytes if self.states.keeps_numberings else new.size_bytes - len(new.numbering)
         if new.options is not None:
             self._require_controls("a job with at, expires, key or unique")
         if task is not None and new.key in task.keys:
             found = index.jobs[task.keys[new.key]]
             if found.arguments != new.arguments:
                 raise reuse_error(f"{KEY_REUSED}: job {found.id}; repeat that call unchanged, or use a new key")
-            return
+            return size
         if task is not None and new.options is not None:
-            if new.is_unique and (new.options.key, new.arguments) in task.unique:
-                return
+            waiting = task.unique.get((new.options.key, new.arguments)) if new.is_unique else None
+            if waiting is not None and not numberings_disagree(index.jobs[waiting].numbering, new.numbering):
+                return size
             key, has_windows = new.options.key, task.record.limits.per_key and task.record.limits.rate
             if key and has_windows and key not in task.windows and len(index.rate_timers) >= limits.rate_keys:
                 text = f"the rates of tasks count {limits.rate_keys:,} keys, which is the maximum; use shorter periods"
                 raise StoreFull(text, limit="rate_keys")
         if len(index.jobs) - index.displaceable_jobs + jobs >= limits.jobs:
             raise self._full(f"it has {limits.jobs:,} jobs", "jobs")
-        if self.states.used_bytes + size_bytes + self.size_bytes(new) > limits.size_bytes:
+        if self.states.used_bytes + size_bytes + size > limits.size_bytes:
             raise self._full(f"its jobs have {limits.size_bytes:,} bytes", "job_bytes")
         if task is None and new.task not in tasks:
             self._check_new_tasks(len(tasks) + 1)
-
-    def size_bytes(self, new: Enqueue) -> int:
-        """Return the bytes that a new job counts under the active cluster version."""
-        return new.size_bytes if self.states.keeps_numberings else new.size_bytes - len(new.numbering)
+        return size
 
     def check_worker(self, command: AddWorker) -> None:
         """Raise `StoreFull` if there is no room for a worker."""
@@ -220,7 +222,12 @@ class JobTable:
             job = self._with_options(job, command, command.options)
             if command.is_unique and (found := task.unique.get((job.limit_key, job.arguments))) is not None:
                 self.index.remove(waiting := self.index.jobs[found])
-                job = self._merge(waiting, job)
+                if numberings_disagree(waiting.numbering, job.numbering):
+                    # Its arguments only look equal. It runs by itself, and the new job takes the further requests.
+                    assert waiting.options is not None
+                    states.add(replace(waiting, options=replace(waiting.options, is_unique=False)))
+                else:
+                    job = self._merge(waiting, job)
         self.last_id = max(self.last_id, job.id)
         states.add(job)
         states.displace()
@@ -259,8 +266,7 @@ class JobTable:
         jobs = [Enqueue(command.task, command.queue, each, *shared) for each in command.arguments]
         size_bytes = 0
         for position, job in enumerate(jobs):
-            self.check(job, position, size_bytes)
-            size_bytes += self.size_bytes(job)
+            size_bytes += self.check(job, position, size_bytes)
         return [self.enqueue(job) for job in jobs]
 
     def _enqueue_tick(self, tick: Tick, last: int) -> int:

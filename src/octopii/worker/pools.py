@@ -61,7 +61,7 @@ class ThreadPool:
         self._stalls.watch(ttl)
         self._cluster = cluster
         if self._owns_process:
-            ClusterCheck.of_process = cluster
+            ClusterCheck.claim_process(cluster)
 
     def room(self, unused: int) -> int:
         """There is a thread for every job."""

@@ -70,6 +70,19 @@ class Numbering:
         return list(found)
 
 
+def disagree(first: bytes, second: bytes) -> bool:
+    """Whether two encoded numberings give a name different numbers. Raises `msgspec.DecodeError`.
+
+    A node decides by this whether it merges two jobs, so the result must not change between releases.
+    """
+    one, other = ({pair for pairs, _ in _decode(each) for pair in _split_pairs(pairs)} for each in (first, second))
+    return not {pair[:_HASH_BYTES] for pair in one - other}.isdisjoint(pair[:_HASH_BYTES] for pair in other - one)
+
+
+def _split_pairs(described: bytes) -> set[bytes]:
+    return {described[at : at + _PAIR_BYTES] for at in range(0, len(described), _PAIR_BYTES)}
+
+
 def _nodes(shape: Shape) -> list[_Node]:
     """Return the root and the enums and records that have pairs or lead to some; nothing if none has."""
     places = [0, *(at for at, node in enumerate(shape) if node.kind in ("enum", "flag", "record"))]
@@ -126,7 +139,7 @@ def _is_text(node: ShapeNode) -> bool:
 
 
 def _conflicts(node: _Node, described: bytes, is_job: bool) -> Iterator[str]:
-    theirs = {described[at : at + _PAIR_BYTES] for at in range(0, len(described), _PAIR_BYTES)}
+    theirs = _split_pairs(described)
     other, shared = theirs - node.pairs.keys(), theirs & node.pairs.keys()
     names = {pair[:_HASH_BYTES] for pair in other}
     # A value that both know under one name has only got an alias. Text shows that a member was only renamed.
@@ -135,6 +148,6 @@ def _conflicts(node: _Node, described: bytes, is_job: bool) -> Iterator[str]:
     for pair, (name, value) in node.pairs.items():
         label = f"{node.type.name}.{name} has the {place} {value!r}"
         if pair not in shared and pair[:_HASH_BYTES] in names:
-            yield f"{label}, but another one {'in the job' if is_job else 'for the caller'}"
+            yield f"{label}, but another one for the {'code that has written the job' if is_job else 'caller'}"
         elif pair[_HASH_BYTES:] in values and not _is_text(node.type) and not is_job:
             yield f"{label}, which is another {part} for the caller"
