@@ -16,7 +16,7 @@ from octopii.replica.apply.applier import Applier
 from octopii.replica.apply.work import ObserveWork, QueryWork
 from octopii.sql.database_file import DatabaseFile
 from octopii.typed.call_marks import checked_head
-from octopii.version import FIELDS_QUERY_VERSION
+from octopii.version import CLUSTER_VERSION, FIELDS_QUERY_VERSION
 from octopii.wire.access import ClientRole, check_role
 from octopii.wire.fields import FIELDS_QUERY, FieldsPage, encode_fields_query
 from octopii.wire.requests import Consistency, StoreQuery, WitnessedQuery
@@ -97,7 +97,7 @@ def test_no_shard_is_left_out(tmp_path):
 
 @pytest.mark.slow
 def test_a_cluster_that_rejects_the_query_is_downloaded(tmp_path, monkeypatch):
-    monkeypatch.setattr(field_queries, "FIELDS_QUERY_VERSION", FIELDS_QUERY_VERSION + 1)
+    monkeypatch.setattr(field_queries, "FIELDS_QUERY_VERSION", CLUSTER_VERSION + 1)
     with running(tmp_path, Sales) as node, BlockingClient(node.address) as client:
         assert not fields.load_from_cluster(Sales(), client)
         assert shown(Sales, "--cluster", node.address) == SHOWN[Sales]

@@ -146,8 +146,10 @@ def test_changed_certificates_are_used_without_a_restart(tmp_path: Path, monkeyp
                 before = {each.certificate.fields.serial for each in accepted_connections(node) if each.certificate}
                 certificates.issue("node-1", now=NOW - datetime.timedelta(days=800), days=820)
                 certificates.issue("client-test", role=ClientRole.WRITE)
-                await until(lambda: "certificate" in cluster.nodes[1].status["warnings"], "the node has read its files")
-                assert "expires in 20 days" in cluster.nodes[1].status["warnings"]["certificate"]
+                await until(  # a look between the two writes gives another warning first
+                    lambda: "expires in 20 days" in node.status["warnings"].get("certificate", ""),
+                    "the node has read its files",
+                )
                 node_driver(node).transport.close_where(lambda _hello: True)  # the client connects again
                 await until(
                     lambda: any(
