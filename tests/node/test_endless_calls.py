@@ -287,8 +287,9 @@ class Ledger(sql.ReplicatedWithTables):
         self.db.execute("INSERT INTO entry VALUES (1)")
 
 
-def test_a_slow_statement_blames_neither_the_node_nor_its_host(tmp_path: Path, caplog) -> None:
+def test_a_slow_statement_blames_neither_the_node_nor_its_host(tmp_path: Path, caplog, monkeypatch) -> None:
     """The leader is sick because of it. The warning names the query that would not have held up the payment."""
+    monkeypatch.setattr("octopii.sql.engine.database.MAX_STEPS", 10**12)  # a fast host reaches it before the deadline
     with LocalCluster(Ledger, directory=tmp_path, election_timeout=0.3) as cluster, ThreadPoolExecutor() as pool:
         node = cluster.leader
         node.call(Ledger.pay)
