@@ -103,7 +103,9 @@ def test_refused_commands_are_applied_once_when_repeated_with_a_longer_timeout(n
             refused = [number for number, outcome in enumerate(outcomes) if isinstance(outcome, NotApplied)]
             assert refused
             assert set(await add(client, refused, 60)) == {None}
-            assert await client.call(Rows.read) == list(range(100))
+            # The node may take the last calls after it has refused earlier ones, which are then repeated behind them.
+            accepted = [number for number in range(100) if number not in refused]
+            assert await client.call(Rows.read) == accepted + refused
 
     asyncio.run(main())
 
